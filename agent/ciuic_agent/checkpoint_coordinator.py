@@ -287,7 +287,6 @@ class CheckpointCoordinator:
         return replace(
             self._script.describe_use(),
             running_seconds=now - self._ranks_started_at,
-            unsaved_outputs=self.outputs.list_unsaved() if self.outputs is not None else (),
             has_no_outputs=self.outputs is not None and self.outputs.has_found_nothing,
         )
 

@@ -7,6 +7,7 @@ and at once when the main loop has found an urgent change, such as the exit of a
 import logging
 import os
 import time
+from collections.abc import Iterator
 
 from ciuic.ipc.processes import read_adapters, read_records
 from ciuic.protocol.records import merge_divergences
@@ -15,9 +16,10 @@ from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.health.resource_pressure import ResourceMonitor
 from ciuic_agent.pod_state import PodState
 from ciuic_agent.rdma.transport import explain_transport, has_detectable_transport
+from ciuic_api.reasons import Reason
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import AgentState, RankState, Report, TransportUse
+from ciuic_api.wire.messages import AgentState, PodWarning, RankState, Report, TransportUse
 from ciuic_api.wire.preflight import Preflight
 from ciuic_store.volume_watch import DEADLINE_SECONDS, find_blocked_volume
 
@@ -94,8 +96,6 @@ class Reporter:
             phase_times=ranks.read_phase_times(),
             diagnostics=runner.diagnostics.get_summary(pod.local.started_attempt),
             log=ranks.log.get_states(),
-            resource_pressure=self._resource_pressure.warnings,
-            blocked_volume=blocked_volume,
             gpu_faults=runner.gpu_faults,
             gpus=runner.gpus.usage,
             load=round(os.getloadavg()[0] / (os.cpu_count() or 1), 1),
@@ -103,7 +103,7 @@ class Reporter:
             logged_losses=ranks.list_logged_losses(metrics),
             rollback=ranks.rollback,
             divergence=merge_divergences(record.divergence for record in read_records(attempt_dir)),
-            warnings=tuple(ranks.warnings.values()),
+            warnings=self._list_warnings(blocked_volume),
             upload=upload,
             checkpoint_use=checkpoints.assess_use(now),
             saves=checkpoints.requests.describe(),
@@ -150,6 +150,24 @@ class Reporter:
         if state is not AgentState.RUNNING or not self._runner.ranks.is_starting:
             self._state = state
         return self._state
+
+    def _list_warnings(self, blocked_volume: str | None) -> tuple[PodWarning, ...]:
+        """Return the agent's warnings before those of the ranks, so that ranks cannot push them out of the report."""
+        warnings = []
+        for reason, message in self._detect_problems(blocked_volume):
+            warnings.append(PodWarning(reason=reason.value, message=message, is_from_agent=True))
+        warnings.extend(self._runner.ranks.warnings.values())
+        return tuple(warnings)
+
+    def _detect_problems(self, blocked_volume: str | None) -> Iterator[tuple[Reason, str]]:
+        """Yield each problem that the pod has now. This runs for every report, so it must not block."""
+        if blocked_volume is not None:
+            yield Reason.VOLUME_BLOCKED, f"The volume of {blocked_volume} is not responding."
+        outputs = self._checkpoints.outputs
+        if outputs is not None and (paths := outputs.list_unsaved()):
+            yield Reason.OUTPUTS_NOT_SAVED, f"These files of the script are not in the store: {', '.join(paths)}."
+        for message in self._resource_pressure.warnings:
+            yield Reason.RESOURCE_PRESSURE, message
 
     def _check_volumes(self, now: float) -> str | None:
         """Return the path of a blocked volume.

@@ -75,6 +75,8 @@ class Entry:
     blocks: bool = False
     """Whether a job that waits for this reason usually stays blocked without user action, which sends a Waiting
     alert."""
+    is_from_agent: bool = False
+    """Whether agents raise this warning in their reports. It then needs no detector in the operator."""
 
 
 _DESCRIBE = f"kubectl {{n}} describe pods -l {LABEL_JOB}={{job}}"
@@ -814,6 +816,7 @@ class Reason(enum.StrEnum):
         ),
         command=_DESCRIBE,
         alert=Alerting.UNTIL_RESOLVED,
+        is_from_agent=True,
     )
     VOLUME_BLOCKED = Entry(
         "VolumeBlocked",
@@ -826,6 +829,7 @@ class Reason(enum.StrEnum):
         remedy=Text("Check the file server and the mount on the node.", "请检查文件服务器以及节点上的挂载。"),
         command=_NODE,
         alert=Alerting.UNTIL_RESOLVED,
+        is_from_agent=True,
     )
     CHECKPOINT_STALE = Entry(
         "CheckpointStale",
@@ -988,6 +992,7 @@ class Reason(enum.StrEnum):
         ),
         command=_ALL_LOGS,
         alert=Alerting.ONCE,
+        is_from_agent=True,
     )
     CODE_CHANGED = Entry(
         "CodeChanged",

@@ -42,9 +42,6 @@ REPORT_TEXT_FIELDS = frozenset(
         "problem",
         "refused",
         "changed_settings",
-        "unsaved_outputs",
-        "resource_pressure",
-        "blocked_volume",
     }
 )
 """These report fields hold free text. The operator acts on all other strings, so they must arrive unchanged."""

@@ -15,6 +15,7 @@ from ciuic_api.wire.messages import (
     AgentFailure,
     AgentState,
     Owner,
+    PodWarning,
     Preflight,
     RankState,
     Report,
@@ -110,6 +111,10 @@ def report(slot: int, attempt: int, state: AgentState, **fields: Any) -> Report:
 
 def quiesced_report(slot: int, attempt: int, **fields: Any) -> Report:
     return report(slot, attempt, AgentState.QUIESCED, **fields)
+
+
+def agent_warnings(reason: str, *messages: str) -> tuple[PodWarning, ...]:
+    return tuple(PodWarning(reason=reason, message=message, is_from_agent=True) for message in messages)
 
 
 def training_report(slot: int, attempt: int = 1, step: int = 17, **fields: Any) -> Report:

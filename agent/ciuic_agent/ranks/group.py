@@ -59,8 +59,8 @@ from ciuic_api.wire.messages import (
     LoggedLoss,
     Metrics,
     PhaseTime,
+    PodWarning,
     RankState,
-    RankWarning,
     Rollback,
 )
 from ciuic_store.volume_watch import watch_volume
@@ -117,7 +117,7 @@ class RankGroup:
         self._has_managed_loop = config.capabilities.has_managed_loop
         self._losses = LossTracker(time.monotonic, self._read_step)
         self.transport = TransportDetector(_uses_rdma_device)
-        self.warnings: dict[str, RankWarning] = {}
+        self.warnings: dict[str, PodWarning] = {}
         """The latest warning from the ranks for each reason."""
         self.rollback: Rollback | None = None
         self.processes = RankProcesses(survivors=self._survivors)
@@ -443,7 +443,7 @@ class RankGroup:
         logger.warning("rank %s: %s: %s", message.rank, message.reason, message.message)
         progress = self._read_progress(message.rank)
         step = 0 if progress is None else progress.step
-        self.warnings[message.reason] = RankWarning(reason=message.reason, message=message.message, step=step)
+        self.warnings[message.reason] = PodWarning(reason=message.reason, message=message.message, step=step)
 
     def read_states(self, now: float) -> tuple[RankState, ...]:
         states = read_rank_states(self.processes.members, self._readers, now)

@@ -302,13 +302,15 @@ class WarningReason(enum.StrEnum):
     BEST_CHECKPOINT_MISSING = "BestCheckpointMissing"
 
 
-class RankWarning(Message, frozen=True, kw_only=True):
-    """A warning from a rank for the user."""
+class PodWarning(Message, frozen=True, kw_only=True):
+    """A warning for the user, from a rank or from the agent."""
 
     reason: Name
     message: Text
     step: Int64 = 0
-    """The number of completed steps when the warning was issued."""
+    """The number of completed steps when a rank issued the warning."""
+    is_from_agent: bool = False
+    """Whether the agent has found the problem itself. A rank can choose any reason, but it cannot set this field."""
 
 
 Loss = float | Literal["nan", "inf", "-inf"]
@@ -476,10 +478,8 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """The position of the running training stage, from 1, or 0 if no stage is known."""
     stage_offset: Int64 = 0
     """The job's step at which that stage began. The framework's own step is lower by this number."""
-    unsaved_outputs: Annotated[tuple[Text, ...], limit(8)] = ()
-    """The first few files that the finished script left in its output directories and that are not in the store."""
     has_no_outputs: bool = False
-    """Whether the script has finished and has left no file there."""
+    """Whether the script has finished and has left no file in its output directories."""
 
 
 class SaveReport(Message, frozen=True, kw_only=True):
@@ -767,10 +767,6 @@ class Report(Message, frozen=True, kw_only=True):
     """The diagnostics that the agent collected most recently."""
     log: Annotated[tuple[LogObservation, ...], limit(48)] = ()
     """The results for log patterns that have matched or whose absence must be reported."""
-    resource_pressure: Annotated[tuple[Text, ...], limit(16)] = ()
-    """Warnings that the pod is low on memory or disk. Each is worded to follow the pod's name in a sentence."""
-    blocked_volume: Text | None = None
-    """A path on a volume that has not answered the agent for two minutes, as happens with a stale network mount."""
     gpu_faults: Annotated[tuple[GpuFault, ...], limit(4 * MAX_RANKS)] = ()
     gpus: Annotated[tuple[GpuUsage, ...], limit(MAX_RANKS)] = ()
     """The metrics of the pod's GPUs, in index order. They are omitted while the driver does not respond."""
@@ -782,8 +778,8 @@ class Report(Message, frozen=True, kw_only=True):
     rollback: Rollback | None = None
     """The rollback that the ranks of this attempt requested before exiting."""
     divergence: Divergence | None = None
-    warnings: Annotated[tuple[RankWarning, ...], limit(16)] = ()
-    """The latest warning for each reason from the ranks of this attempt."""
+    warnings: Annotated[tuple[PodWarning, ...], limit(32)] = ()
+    """The problems that the agent sees now, and then the latest warning for each reason from this attempt's ranks."""
     upload: UploadState = UploadState()
     checkpoint_use: CheckpointUse | None = None
     """This is reported once a custom script with a checkpoint path has been started."""
@@ -799,6 +795,10 @@ class Report(Message, frozen=True, kw_only=True):
     """Whether this pod writes the run's summary to the store, and has not yet written that the job is Complete."""
     quiet_seconds: Seconds = 0.0
     """For this long, the agent sends another report only if something changes or the operator asks for one."""
+
+    def list_agent_warnings(self, reason: str) -> list[str]:
+        """Return the messages of the warnings with this reason that the agent has raised itself."""
+        return [warning.message for warning in self.warnings if warning.is_from_agent and warning.reason == reason]
 
     @property
     def is_routine(self) -> bool:

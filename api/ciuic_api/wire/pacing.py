@@ -11,6 +11,8 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from ciuic_api.reasons import Reason
+
 from .messages import DELETION_CONFIRMATION_SECONDS, REPORT_INTERVAL_SECONDS, AgentState, Directive, Report
 
 HEARTBEAT_TIMEOUT_SECONDS = 10.0
@@ -52,12 +54,10 @@ def extract_triggers(report: Report) -> tuple[object, ...]:
         report.must_record_completion,
         report.diagnostics,
         report.gpu_faults,
-        report.blocked_volume,
         report.rollback,
         report.divergence and report.divergence.cause,
         report.terminating,
-        # The text of these two contains numbers that can change with every step.
-        len(report.resource_pressure),
+        # The text of a warning contains numbers that can change with every step.
         [warning.reason for warning in report.warnings],
         [(observation.name, observation.seen_seconds_ago is None, observation.stopped) for observation in report.log],
     )
@@ -83,7 +83,9 @@ def is_calm(report: Report, idle_limit_seconds: float) -> bool:
         return False
     if report.failure or report.gpu_faults or report.rollback or (report.divergence and report.divergence.cause):
         return False
-    if report.upload.failing_seconds or report.replication_failing_seconds or report.blocked_volume:
+    if report.upload.failing_seconds or report.replication_failing_seconds:
+        return False
+    if report.list_agent_warnings(Reason.VOLUME_BLOCKED):
         return False
     for rank in report.ranks:
         if rank.exit_code is not None or rank.stopped or rank.main_thread_ended:

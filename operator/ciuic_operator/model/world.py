@@ -17,7 +17,7 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Detector, Watchdog
 from ciuic_api.status.job import JobStatus, ObservedCheckpoint, Revision
 from ciuic_api.status.resume import ResumeOutcome
-from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, CheckpointUse, RankState, RankWarning, Report, RunState, Tier
+from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, CheckpointUse, PodWarning, RankState, Report, RunState, Tier
 
 from .node_signals import Signal
 from .phase_timeouts import compute_timeout_seconds
@@ -578,11 +578,13 @@ class World:
         return [report for report in self.reports.values() if report.attempt == status.attempt]
 
     @cached_property
-    def rank_warnings(self) -> Mapping[str, RankWarning]:
-        """Return the latest warning of the current attempt for each reason, from any pod."""
-        latest: dict[str, RankWarning] = {}
+    def rank_warnings(self) -> Mapping[str, PodWarning]:
+        """Return the latest warning of the current attempt's ranks for each reason, from any pod."""
+        latest: dict[str, PodWarning] = {}
         for report in self.attempt_reports:
             for warning in report.warnings:
+                if warning.is_from_agent:
+                    continue
                 if warning.reason not in latest or warning.step > latest[warning.reason].step:
                     latest[warning.reason] = warning
         return latest

@@ -337,13 +337,17 @@ async def test_blocked_volume_is_reported_and_hides_no_checkpoint(
     (tmp_path / "record").write_text(content)
     os.mkfifo(record)
     await agent_server.send_directive(0, quiesce_directive(2, parent=1))
-    report = await agent_server.wait_for_report(0, "the blocked volume", lambda r: r.blocked_volume is not None)
-    assert report.blocked_volume == str(root) and report.preflight is None
+    report = await agent_server.wait_for_report(
+        0, "the blocked volume", lambda r: bool(r.list_agent_warnings("VolumeBlocked"))
+    )
+    assert report.list_agent_warnings("VolumeBlocked") == [f"The volume of {root} is not responding."]
+    assert report.preflight is None
     with record.open("w") as pipe:
         (tmp_path / "record").replace(record)
         pipe.write(content)
     report = await agent_server.wait_for_report(0, "the verification", lambda r: r.preflight is not None)
-    assert (report.local_checkpoints, report.blocked_volume) == ((CheckpointId(10, 1),), None)
+    assert report.local_checkpoints == (CheckpointId(10, 1),)
+    assert not report.list_agent_warnings("VolumeBlocked")
 
 
 async def test_every_pod_gets_the_newest_files_if_workers_can_move(job: Job) -> None:

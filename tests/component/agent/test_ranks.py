@@ -40,7 +40,7 @@ async def test_rollback_request_is_reported_with_the_exit_and_cleared_for_the_ne
     agent = new_agent(command=rank_command("diverge"))
     for attempt, skips in ((1, ()), (2, (Skip(start=0, end=16),))):
         ready = await quiesce(agent_server, agent, attempt)
-        assert (ready.rollback, ready.warnings) == (None, ())
+        assert ready.rollback is None and all(entry.is_from_agent for entry in ready.warnings)
         lineage = (Attempt(attempt=attempt, skipped_samples=skips),)
         await agent_server.send_directive(0, start_directive(attempt, ready.rendezvous, lineage=lineage))
         first = await agent_server.wait_for_report(
@@ -49,7 +49,8 @@ async def test_rollback_request_is_reported_with_the_exit_and_cleared_for_the_ne
         start = 16 * len(skips)
         assert first.rollback is not None and first.rollback.to_step == 5
         assert first.rollback.skip == Skip(start=start, end=start + 16)
-        assert [(entry.reason, entry.message) for entry in first.warnings] == [("StepSkipped", "step 7 was skipped")]
+        from_ranks = [(entry.reason, entry.message) for entry in first.warnings if not entry.is_from_agent]
+        assert from_ranks == [("StepSkipped", "step 7 was skipped")]
 
 
 async def test_restore_failure_is_reported_with_the_exit_and_cleared_for_the_next_attempt(

@@ -43,7 +43,7 @@ async def test_secrets_do_not_leave_the_pod(agent_server: FakeAgentServer, new_a
     await agent.wait_for_log("[rank 0] RuntimeError")
 
     assert report.log[0].line.endswith(".***"), "log rules match the original line and quote the redacted one"
-    assert report.warnings[0].message == "denied for ***"
+    assert report.warnings[-1].message == "denied for ***"
     for text in (repr(agent_server.reports[0]), diagnostics.read_text(), agent.log):
         assert "RuntimeError: https://bob:***@host.example ***" in text
         assert "HIDDEN" not in text

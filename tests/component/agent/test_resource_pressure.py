@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from ciuic_api.wire.messages import Report
 from tests.component.agent.conftest import NewAgent
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.volumes import small_volume
@@ -24,10 +25,12 @@ async def test_full_volume_is_reported_until_space_is_freed(
     results = volume / "results"
     results.write_bytes(bytes(SIZE_BYTES * 97 // 100))
     new_agent()
-    full = await agent_server.wait_for_report(0, "a resource warning", lambda report: bool(report.resource_pressure))
-    (message,) = (warning for warning in full.resource_pressure if str(volume) in warning)
+
+    def list_messages(report: Report) -> list[str]:
+        return [message for message in report.list_agent_warnings("ResourcePressure") if str(volume) in message]
+
+    full = await agent_server.wait_for_report(0, "a resource warning", lambda report: bool(list_messages(report)))
+    (message,) = list_messages(full)
     assert " KiB of 8 MiB left" in message
     results.unlink()
-    await agent_server.wait_for_report(
-        0, "the warning clears", lambda report: not any(str(volume) in warning for warning in report.resource_pressure)
-    )
+    await agent_server.wait_for_report(0, "the warning clears", lambda report: not list_messages(report))

@@ -106,9 +106,8 @@ def check_outputs(world: World, status: JobStatus) -> Detection:
     if not is_late and status.state not in TERMINAL:
         return None
     for slot, report in world.reports.items():
-        if report.attempt == status.attempt and report.checkpoint_use and report.checkpoint_use.unsaved_outputs:
-            names = ", ".join(report.checkpoint_use.unsaved_outputs)
-            return Notice(f"These files of the script are not in the store: {names}.", slot)
+        if report.attempt == status.attempt and (messages := report.list_agent_warnings(Reason.OUTPUTS_NOT_SAVED)):
+            return Notice(messages[0], slot)
     return _check_lack_of_outputs(world, status)
 
 

@@ -7,7 +7,8 @@ returns a `Notice` to raise or update its warning, None to clear it, or `KEEP` t
 Events and alerts follow from the change in the status, so a detector sends neither. An event is emitted whenever the
 text of a warning changes, which is why a detector returns `KEEP` instead of a new measurement.
 
-To add a warning, add its entry to the catalog, write its detector here, and list that in `DETECTORS`.
+To add a warning, add its entry to the catalog, write its detector here, and list that in `DETECTORS`. A warning that
+agents detect needs nothing here, because `_check_agent_warning` shows it.
 
 Some warnings have no detector here, because they belong to a decision: `progress` sets CheckpointStale, `hang` sets
 NoProgress, `waits` sets WaitOverdue, `startup` sets SettingsChanged and RunNotContinued, `completion` sets
@@ -25,7 +26,7 @@ from ciuic_api.spec.validation import describe_unknown_label
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, KnownScript, State
 from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.status.resume import ResumeOutcome
-from ciuic_api.wire.messages import RankWarning, WarningReason
+from ciuic_api.wire.messages import PodWarning, WarningReason
 from ciuic_operator.diagnosis.gpu_faults import describe_degraded_gpu, describe_failed_gpu, describe_unresponsive_driver
 from ciuic_operator.diagnosis.heartbeats import (
     RECONNECT_GRACE_SECONDS,
@@ -206,7 +207,10 @@ def _check_resource_pressure(world: World, status: JobStatus) -> Notice | None:
 
     Other pods are not counted, because each change would emit an event.
     """
-    affected = [(slot, report.resource_pressure) for slot, report in world.reports.items() if report.resource_pressure]
+    affected = []
+    for slot, report in world.reports.items():
+        if messages := report.list_agent_warnings(Reason.RESOURCE_PRESSURE):
+            affected.append((slot, messages))
     if not affected:
         return None
     slot, problems = max(affected, key=lambda entry: len(entry[1]))
@@ -216,10 +220,11 @@ def _check_resource_pressure(world: World, status: JobStatus) -> Notice | None:
     return Notice(cause, slot)
 
 
-def _check_volumes(world: World, status: JobStatus) -> Notice | None:
+def _check_agent_warning(reason: Reason, world: World, status: JobStatus) -> Notice | None:
+    """Report the first pod whose agent has this warning."""
     for slot, report in sorted(world.reports.items()):
-        if report.blocked_volume is not None:
-            return Notice(f"The volume of {report.blocked_volume} is not responding.", slot)
+        if messages := report.list_agent_warnings(reason):
+            return Notice(join_sentences(*messages), slot)
     return None
 
 
@@ -246,7 +251,7 @@ def _check_gpus(world: World, status: JobStatus) -> Notice | None:
     return first._replace(cause=join_sentences(first.cause, *notes), findings=tuple(faults)[:MAX_FINDINGS])
 
 
-def _list_recent_warnings(world: World, reasons: Set[str]) -> list[RankWarning]:
+def _list_recent_warnings(world: World, reasons: Set[str]) -> list[PodWarning]:
     warnings = [warning for reason, warning in world.rank_warnings.items() if reason in reasons]
     if not warnings:
         return []
@@ -410,6 +415,8 @@ def _check_throttling(world: World, status: JobStatus) -> Notice | None:
 
 DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.INVALID_SPEC: check_spec,
+    # An entry below replaces this default for its reason.
+    **{reason: partial(_check_agent_warning, reason) for reason in WARNINGS if reason.entry.is_from_agent},
     Reason.SPEC_IGNORED: _check_ignored_spec,
     Reason.UNKNOWN_FIELD: _check_unknown_fields,
     Reason.UNKNOWN_LABEL: _check_labels,
@@ -419,7 +426,6 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.PREFLIGHT_WARNING: check_preflight,
     Reason.LOG_RULE_TRIGGERED: _check_log_rules,
     Reason.RESOURCE_PRESSURE: _check_resource_pressure,
-    Reason.VOLUME_BLOCKED: _check_volumes,
     Reason.RESUME_UNVERIFIED: partial(check_resume, ResumeOutcome.UNVERIFIED),
     Reason.RESUME_INEXACT: check_inexact_resume,
     Reason.RESUME_MISMATCH: partial(check_resume, ResumeOutcome.MISMATCH),

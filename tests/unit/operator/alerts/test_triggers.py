@@ -39,6 +39,7 @@ from tests.support.builders import (
     JobStatus,
     RankState,
     State,
+    agent_warnings,
     checkpoint,
     committed,
     exited_report,
@@ -359,7 +360,7 @@ def test_alert_step_excludes_rolled_back_steps() -> None:
         marks=(ProgressMark(step=3013, elapsed_milliseconds=0, productive_milliseconds=0),),
     )
     rolled_back = status(highest_step=5000, last_committed=committed(3000), goodput=goodput)
-    low_memory = training_report(0, step=3013, resource_pressure=("has 1 MiB of memory left",))
+    low_memory = training_report(0, step=3013, warnings=agent_warnings("ResourcePressure", "has 1 MiB of memory left"))
     (alert,) = get_alerts(make_world(rolled_back, reports={0: low_memory, 1: training_report(1, step=3013)}))
     assert (alert.step, alert.lost_steps) == (3013, 13)
 
@@ -583,9 +584,9 @@ def test_network_partition_fires_and_resolves() -> None:
 
 
 def test_completion_and_suspension_resolve_alerts_quietly() -> None:
-    low_memory = ("has 1 MiB of memory left",)
+    low_memory = agent_warnings("ResourcePressure", "has 1 MiB of memory left")
     before = make_world(
-        status(highest_step=17), reports={0: training_report(0, resource_pressure=low_memory), 1: training_report(1)}
+        status(highest_step=17), reports={0: training_report(0, warnings=low_memory), 1: training_report(1)}
     )
     assert get_kinds(get_alerts(before)) == [("ResourcePressure", False)]
     after = planner.plan(before).status

@@ -10,7 +10,7 @@ from ciuic.protocol.records import Divergence
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import JobStatus, PendingRollback, State
-from ciuic_api.wire.messages import RankState, RankWarning, Report
+from ciuic_api.wire.messages import PodWarning, RankState, Report
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import find_warning
@@ -103,7 +103,7 @@ def test_warning_stays_until_training_is_seen_to_be_healthy() -> None:
 def test_built_in_trainer_shares_the_setting() -> None:
     assert decide(diverged(ROLLBACK), kind={}).reason is Reason.ROLLED_BACK
     assert decide(diverged(ROLLBACK), kind={}, onDivergence="Fail").reason is Reason.DIVERGED
-    warnings = (RankWarning(reason="Diverging", message="Training has diverged.", step=70),)
+    warnings = (PodWarning(reason="Diverging", message="Training has diverged.", step=70),)
     plan = decide(observe(None, warnings=warnings), kind={}, onDivergence="Warn")
     assert get_warning(plan) == "Training has diverged."
     assert {directive.rolls_back for directive in plan.directives.values()} == {False}

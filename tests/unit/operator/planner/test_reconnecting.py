@@ -8,6 +8,7 @@ from ciuic_operator.model.world import World
 from tests.support.builders import (
     PODS,
     JobStatus,
+    agent_warnings,
     committed,
     job,
     replace,
@@ -30,7 +31,8 @@ def test_warnings_remain_until_agents_report_recovery() -> None:
         return {slot: training_report(slot, **fields) for slot in (0, 1)}
 
     unhealthy = make_reports(
-        upload=UploadState(pending=1, failing_seconds=3600.0), resource_pressure=("has 1 MiB of memory left",)
+        upload=UploadState(pending=1, failing_seconds=3600.0),
+        warnings=agent_warnings("ResourcePressure", "has 1 MiB of memory left"),
     )
     before = planner.plan(world(job(status(last_committed=committed(10))), PODS, unhealthy)).status
     assert warnings(before) >= {"CheckpointStale", "ResourcePressure"}

@@ -16,6 +16,7 @@ from ciuic_operator import planner
 from ciuic_operator.outputs.alerts.render import render_alert
 from tests.support.builders import (
     PODS,
+    agent_warnings,
     checkpoint,
     exited_report,
     get_warning_text,
@@ -203,12 +204,16 @@ def test_finished_run_says_that_nothing_is_left(step: int, warnings: list[str]) 
     assert script.status.state is State.COMPLETE and [entry.reason for entry in script.status.warnings] == warnings
 
 
+UNSAVED = agent_warnings("OutputsNotSaved", "These files of the script are not in the store: /out/model.bin.")
+
+
 def test_completed_job_names_its_unsaved_outputs() -> None:
-    script, use = Script(), {"unsaved_outputs": ("/out/model.bin",)}
-    script.report(5, use=use)
+    script = Script()
+    script.reconcile(*(training_report(slot, step=5, warnings=UNSAVED) for slot in (0, 1)))
     assert not script.status.warnings
-    script.report(5, use=use, exit_code=0)
-    script.reconcile()
+    reports = [exited_report(slot, 0, uploads_done=True, warnings=UNSAVED) for slot in (0, 1)]
+    for _ in range(2):
+        script.reconcile(*reports)
     assert script.status.state is State.COMPLETE and "model.bin" in get_warning_text(script.status, "OutputsNotSaved")
 
 
@@ -225,8 +230,11 @@ def test_job_that_stores_nothing_says_where_to_write(empty_pods: int, has_checkp
 
 
 def test_overdue_upload_names_the_outputs_and_keeps_the_pods() -> None:
-    script, use = Script(), CheckpointUse(detected=True, unsaved_outputs=("/out/model.bin",))
-    reports = [structs.replace(exited_report(slot, 0), uploads_done=False, checkpoint_use=use) for slot in (0, 1)]
+    script, use = Script(), CheckpointUse(detected=True)
+    reports = [
+        structs.replace(exited_report(slot, 0), uploads_done=False, checkpoint_use=use, warnings=UNSAVED)
+        for slot in (0, 1)
+    ]
     script.reconcile(*reports)
     assert not script.status.warnings
     script.seconds += 1800

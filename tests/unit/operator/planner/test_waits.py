@@ -19,6 +19,7 @@ from tests.support.builders import (
     NOW,
     PATH,
     PODS,
+    agent_warnings,
     exited_report,
     job,
     pod,
@@ -115,7 +116,8 @@ def test_stop_begins_again_if_the_clock_is_set_back() -> None:
 
 
 def test_blocked_volume_is_named_while_a_restart_waits_for_it() -> None:
-    reports = {0: quiesced_report(0, 2), 1: quiesced_report(1, 2, preflight=None, blocked_volume="/output")}
+    warnings = agent_warnings("VolumeBlocked", "The volume of /output is not responding.")
+    reports = {0: quiesced_report(0, 2), 1: quiesced_report(1, 2, preflight=None, warnings=warnings)}
     blocked = planner.plan(world(SCRIPT, PODS, reports)).status
     warning = find_warning(blocked, Reason.VOLUME_BLOCKED)
     assert warning is not None and "/output" in warning.cause

@@ -13,7 +13,7 @@ from ciuic_api.wire.messages import (
     EntryScript,
     Metrics,
     PeerHealth,
-    RankWarning,
+    PodWarning,
     UploadState,
     WarningReason,
 )
@@ -26,6 +26,7 @@ from tests.support.builders import (
     PODS,
     JobStatus,
     State,
+    agent_warnings,
     get_warning_text,
     job,
     pod,
@@ -91,7 +92,7 @@ def test_lagging_replication_is_reported_until_it_recovers() -> None:
 
 def test_resource_pressure_is_reported_once() -> None:
     def after(persisted: JobStatus, *problems: str) -> tuple[Plan, str]:
-        reports = {0: training_report(0), 1: training_report(1, resource_pressure=problems)}
+        reports = {0: training_report(0), 1: training_report(1, warnings=agent_warnings("ResourcePressure", *problems))}
         plan = planner.plan(world(job(persisted), PODS, reports))
         return plan, get_warning_text(plan.status, "ResourcePressure")
 
@@ -179,7 +180,7 @@ def test_unreachable_agent_is_reported_once_and_not_counted_as_training() -> Non
     assert get_cause(again, "AgentUnreachable") is None and again.message == "All 2 ranks are training (attempt 1)."
 
 
-def plan_with_warnings(persisted: JobStatus, *warnings: RankWarning, step: int = 17, skipped: int = 0) -> Plan:
+def plan_with_warnings(persisted: JobStatus, *warnings: PodWarning, step: int = 17, skipped: int = 0) -> Plan:
     """Plan a job whose rank 0 reports the given warnings."""
     first = training_report(0, step=step, warnings=warnings, metrics=Metrics(step=step, skipped_steps=skipped))
     return planner.plan(world(job(persisted), PODS, {0: first, 1: training_report(1, step=step)}))
@@ -195,7 +196,7 @@ def emitted(plan: Plan) -> list[tuple[Reason, str]]:
 
 @pytest.mark.parametrize("reason", ["StepSkipped", "LearningRateLowered"])
 def test_guard_warnings_last_128_steps(reason: str) -> None:
-    warning = RankWarning(reason=reason, message="Step 17: the loss is nan.", step=17)
+    warning = PodWarning(reason=reason, message="Step 17: the loss is nan.", step=17)
     first = plan_with_warnings(status(), warning, skipped=1)
     assert get_cause(first, "StepsSkipped") == warning.message
     assert emitted(first) == [(Reason.STEPS_SKIPPED, first.status.warnings[0].describe())]
@@ -210,28 +211,39 @@ def test_guard_warnings_last_128_steps(reason: str) -> None:
 
 @pytest.mark.parametrize("reason", [*WarningReason, "AddedLater", "GpuFault"])
 def test_every_warning_of_any_pod_reaches_the_status(reason: str) -> None:
-    sent = RankWarning(reason=reason, message="Something is wrong.", step=17)
+    sent = PodWarning(reason=reason, message="Something is wrong.", step=17)
     reports = {0: training_report(0, step=17), 1: training_report(1, step=17, warnings=(sent,))}
     (shown,) = planner.plan(world(job(status()), PODS, reports)).status.warnings
     assert shown.cause == sent.message and shown.reason != "GpuFault"
 
 
+@pytest.mark.parametrize("reason", [reason for reason in Reason if reason.entry.is_from_agent])
+def test_rank_cannot_raise_a_warning_of_the_agent(reason: Reason) -> None:
+    plan = plan_with_warnings(status(), PodWarning(reason=reason, message="Something is wrong.", step=17))
+    assert [warning.reason for warning in plan.status.warnings] == ["TrainerWarning"]
+
+
+@pytest.mark.parametrize("reason", ["GpuFault", "StepSkipped", "AddedLater"])
+def test_agent_raises_only_the_warnings_that_the_catalog_allows(reason: str) -> None:
+    assert not plan_with_warnings(status(), *agent_warnings(reason, "Something is wrong.")).status.warnings
+
+
 def test_repeated_trainer_warning_has_one_event_and_expires() -> None:
-    first = plan_with_warnings(status(), RankWarning(reason="Busy", message="Step 17.", step=17))
-    repeated = RankWarning(reason="Busy", message="Step 18.", step=18)
+    first = plan_with_warnings(status(), PodWarning(reason="Busy", message="Step 17.", step=17))
+    repeated = PodWarning(reason="Busy", message="Step 18.", step=18)
     assert len(emitted(first)) == 1 and not emitted(plan_with_warnings(first.status, repeated, step=18))
     assert not plan_with_warnings(first.status, repeated, step=200).status.warnings
 
 
 @pytest.mark.parametrize("reason", ["WarmupTooLong", "RecordsTooLong", "RecordsSkipped", "BestCheckpointMissing"])
 def test_warning_about_the_result_stays_on_a_complete_job(reason: str) -> None:
-    complete = plan_with_warnings(status(state=State.COMPLETE), RankWarning(reason=reason, message="Look.")).status
+    complete = plan_with_warnings(status(state=State.COMPLETE), PodWarning(reason=reason, message="Look.")).status
     assert get_cause(plan_with_warnings(complete), reason) == "Look."
     assert get_cause(planner.plan(world(job(complete), (), {})), reason) == "Look."
 
 
 def test_precision_warning_lasts_until_an_attempt_trains_without_it() -> None:
-    warning = RankWarning(reason="PrecisionUnavailable", message="The CPU does not support fp8.")
+    warning = PodWarning(reason="PrecisionUnavailable", message="The CPU does not support fp8.")
     first = plan_with_warnings(status(), warning)
     assert get_cause(first, "PrecisionUnavailable") == warning.message
     assert get_cause(first, "StepsSkipped") is None
@@ -254,8 +266,9 @@ def test_long_warning_is_truncated_and_reported_once() -> None:
     """An oversized message would make the API server reject the whole status."""
 
     def after(persisted: JobStatus) -> Plan:
+        warnings = agent_warnings("ResourcePressure", "x" * 5000)
         return planner.plan(
-            world(job(persisted), PODS, {0: training_report(0), 1: training_report(1, resource_pressure=("x" * 5000,))})
+            world(job(persisted), PODS, {0: training_report(0), 1: training_report(1, warnings=warnings)})
         )
 
     first = after(status())
