@@ -4,7 +4,8 @@ It runs in the user's interpreter, so it supports Python 3.9 and imports only th
 `startup`.
 
 - What a process is, and how it ends: `registration`, `launcher_support`, `ray_support`, `shell_scripts` and `exits`.
-- Frameworks: `installer` attaches the `adapters`, which wrap functions with `patching`.
+- Frameworks: `installer` attaches the `adapters`, which wrap functions with `patching`. Other modules read their
+  declarations through `frameworks`.
 - Progress: `heartbeats` receives the steps. `activity` and `divergence` find hangs and NaN values.
 - Checkpoints: `checkpoints` receives the saves and loads, with the help of `training_stages`, `state_digest` and
   `pending_files`. The package `saves` makes a script save on request.

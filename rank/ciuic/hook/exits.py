@@ -24,13 +24,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc import launchers, processes, ray_cluster
+from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir
 from ciuic.ipc.exits import get_own_code_file
 from ciuic.ipc.processes import FatalError, ProcessRecord, ProcessRole, Program
 from ciuic.system import procfs
 
-from . import errors, shell_scripts
+from . import errors, frameworks, shell_scripts
 from .patching import after_fork, before_call, guarded, wrap
 
 MAX_TEXT_CHARACTERS = 16 * 1024
@@ -127,7 +127,7 @@ def is_launcher_called_by_program(directory: Path) -> bool:
         role = processes.read_record(directory, pid).program.role
         if is_above_launcher and role in (ProcessRole.PROGRAM, ProcessRole.TOOL):
             arguments = os.fsdecode(procfs.read_file(pid, "cmdline")).split("\0")[:2]
-            if launchers.FRONT_ENDS.isdisjoint(Path(argument).name for argument in arguments):
+            if not any(frameworks.is_front_end(Path(argument).name) for argument in arguments):
                 return True
         is_above_launcher |= role is ProcessRole.LAUNCHER
     return False

@@ -7,7 +7,6 @@ therefore counts only if it also exceeds the default of each framework on the ca
 
 from __future__ import annotations
 
-import os
 import sys
 import traceback
 from datetime import timedelta
@@ -16,19 +15,11 @@ from typing import Any
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import get_attempt_dir
 
+from . import frameworks
 from .patching import before_call, get_argument
 
-FRAMEWORK_DEFAULTS = {
-    "transformers": timedelta(minutes=30),
-    "lightning": timedelta(minutes=30),
-    "lightning_fabric": timedelta(minutes=30),
-    "pytorch_lightning": timedelta(minutes=30),
-    "megatron.training": timedelta(minutes=10),
-    "megatron.core": timedelta(minutes=30),
-    "ray.train": timedelta(minutes=30),
-}
-"""The defaults by package. Those of Accelerate and DeepSpeed depend on the version, so they are read from the
-library."""
+RAY_TRAIN_DEFAULT = timedelta(minutes=30)
+"""Ray has no adapter that could declare this in `group_timeouts`."""
 
 
 class TimeoutObserver:
@@ -63,20 +54,8 @@ class TimeoutObserver:
         if hasattr(self._c10d, "_get_default_timeout"):  # Older versions have one default for all backends.
             default = self._c10d._get_default_timeout(backend)
         for frame, _ in traceback.walk_stack(sys._getframe()):
-            default = max(default, _find_framework_default(frame.f_globals.get("__name__", "")))
+            module = frame.f_globals.get("__name__", "")
+            default = max(default, frameworks.find_default_timeout(module))
+            if module.startswith("ray.train."):
+                default = max(default, RAY_TRAIN_DEFAULT)
         return default
-
-
-def _find_framework_default(module: str) -> timedelta:
-    """Return the default timeout of the framework to which a module belongs, or zero if it has none."""
-    default = timedelta()
-    if module.startswith("accelerate."):
-        default = sys.modules["accelerate"].InitProcessGroupKwargs().timeout
-    elif (
-        module.startswith("deepspeed.") and "DEEPSPEED_TIMEOUT" not in os.environ
-    ):  # The variable is the user's choice.
-        default = sys.modules["deepspeed.constants"].default_pg_timeout
-    for package, timeout in FRAMEWORK_DEFAULTS.items():
-        if module.startswith(f"{package}."):
-            default = timeout
-    return default

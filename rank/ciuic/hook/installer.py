@@ -14,7 +14,7 @@ import importlib
 import os
 import re
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial, reduce
 from typing import Any
@@ -24,6 +24,7 @@ from ciuic.ipc.attempt_directory import get_attempt_dir
 from ciuic.ipc.rank_env import DISABLED_ADAPTERS
 from ciuic.protocol.records import AdapterState, AdapterUse
 
+from . import frameworks
 from .adapters import pytorch
 from .adapters.adapter import Adapter, BuiltInAdapter
 from .checkpoints import checkpoints
@@ -118,6 +119,11 @@ class Installer:
             adapter: Any = reduce(getattr, attribute.split("."), importlib.import_module(module))
             if type(adapter) is not Adapter or adapter.name != name:
                 raise TypeError(f"{target} must be a ciuic.adapters.Adapter with the name of its entry point, {name}")
+            if not isinstance(adapter.trusted_packages, (tuple, list)) or not isinstance(
+                adapter.group_timeouts, Mapping
+            ):
+                raise TypeError(f"{target} must have a tuple in trusted_packages and a mapping in group_timeouts")
+            frameworks.installed.append(adapter)
             self._watch(adapter)
         except (Exception, SystemExit) as error:  # noqa: BLE001 - an adapter must not stop the program
             self._report_failure(name, name, error)

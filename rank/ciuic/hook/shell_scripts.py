@@ -16,8 +16,10 @@ from pathlib import Path
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.ipc.files import read_file
+from ciuic.ipc.launchers import MPI_LAUNCHER
 from ciuic.system import procfs
 
+from . import frameworks
 from .patching import guarded
 
 MAX_COMMANDS = 10_000
@@ -33,12 +35,6 @@ _BLOCK_ENDS = {"(": ")", "{": "}", "if": "fi", "case": "esac", "for": "done", "w
 _LIST_ENDS = (";", "&", "\n", ")", "}", "fi", "esac", "done", "do", "else", "elif")
 _PREFIX = r"(\w+=\S* |(env|exec|time|nohup|timeout \S+|uv run|\S*python\S*|-u|-m) )*"
 _PYTHON = re.compile(_PREFIX + r"(\S*/)?python[\d.]* (?!-c|-V|--version|-m pip)|" + _PREFIX + r"\S+\.py($| )")
-_LAUNCHER = re.compile(
-    _PREFIX + r"(\w+=|\S*/)?"
-    r"(torchrun|torch\.distributed\.(run|launch)|accelerate[ -]launch|deepspeed(?= )|mpirun|(llamafactory-cli"
-    r"|axolotl) train"
-    r"|(trl|swift|megatron) (sft|pt|rlhf|dpo|grpo|kto))($| (?!--help|--version))"
-)
 _CHANGING_VALUE = re.compile(r"(\$\((?!\()|`)(?!\s*(dirname|basename|cd|pwd|nproc)\b)\s*\w+|\$\{?(S?RANDOM|EPOCH\w+)")
 
 
@@ -187,10 +183,15 @@ def _list_commands() -> list[_Command]:
     return [command for text in texts for command in _parse_script(text + "\n")]
 
 
+def _is_launcher(command: str) -> bool:
+    launchers = "|".join([MPI_LAUNCHER, *frameworks.list_launch_commands()])
+    return bool(re.match(rf"{_PREFIX}(\w+=|\S*/)?({launchers})($| (?!--help|--version))", command))
+
+
 @functools.cache
 @guarded
 def count_launchers() -> int:
-    return sum(bool(_LAUNCHER.match(" ".join(command.words))) for command in _list_commands())
+    return sum(_is_launcher(" ".join(command.words)) for command in _list_commands())
 
 
 def has_several_programs() -> bool:
@@ -198,7 +199,7 @@ def has_several_programs() -> bool:
     count = 0
     for command in _list_commands():
         text = " ".join(command.words)
-        if _LAUNCHER.match(text) or _PYTHON.match(text) or (command.is_repeated and ".sh" in text):
+        if _is_launcher(text) or _PYTHON.match(text) or (command.is_repeated and ".sh" in text):
             count += 2 if command.is_repeated else 1
     return count > 1
 

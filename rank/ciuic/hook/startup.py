@@ -32,7 +32,7 @@ from ciuic import progress
 from ciuic.ipc import launchers, processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir
 
-from . import activity, adapters, exits, launcher_support, ray_support, registration, trackers
+from . import activity, adapters, exits, frameworks, launcher_support, ray_support, registration, trackers
 from .divergence import divergence
 from .forks import fork_point
 from .group_timeouts import TimeoutObserver
@@ -40,18 +40,6 @@ from .heartbeats import heartbeats
 from .installer import installer
 from .patching import after_import, before_call, guarded, wrap
 from .pending_files import pending_files
-
-LAUNCHERS = {
-    "torchrun": "torchrun",
-    "torch.distributed.run": "torchrun",
-    "torch.distributed.launch": "torchrun",
-    "accelerate-launch": "accelerate launch",
-    "accelerate.commands.launch": "accelerate launch",
-    "deepspeed": "deepspeed",
-    "deepspeed.launcher.runner": "deepspeed",
-    "deepspeed.launcher.launch": "deepspeed",
-}
-"""Maps the name of a Python program or module to the launcher that it belongs to."""
 
 
 def install() -> None:
@@ -88,7 +76,7 @@ def find_launcher(arguments: Sequence[str]) -> str | None:
     """Return the launcher that an interpreter with these command-line arguments runs, or None."""
     if arguments and arguments[-1] in ("--help", "--version"):
         return None
-    return LAUNCHERS.get(find_program(arguments) or "")
+    return frameworks.find_launcher(find_program(arguments) or "")
 
 
 def _watch_launcher(module_name: str, function: str, launcher: str) -> None:
@@ -136,7 +124,7 @@ def _register_command_line(process: registration.Registration) -> None:
     """Record whether this process is a launcher or another program, as far as its command line shows that."""
     arguments = os.fsdecode(Path("/proc/self/cmdline").read_bytes()).split("\0")[1:-1]
     program, launcher = find_program(arguments), find_launcher(arguments)
-    if (launcher or program in launchers.FRONT_ENDS) and "LOCAL_RANK" not in os.environ:
+    if (launcher or frameworks.is_front_end(program)) and "LOCAL_RANK" not in os.environ:
         launcher_support.remove_node_position()
     if launcher:
         process.register_launcher(launcher)

@@ -14,9 +14,6 @@ TOPOLOGY = "CIUIC_TOPOLOGY"
 OUTPUT_INODE = "CIUIC_OUTPUT_INODE"
 """This variable identifies the pipe from which the agent reads the output of a command that runs once per pod."""
 MPI_LAUNCHER = "mpirun"
-FRONT_ENDS = frozenset({"trl", "swift", "llamafactory-cli", "axolotl"})
-"""These programs start a launcher, but would first join the process group themselves if they saw RANK and
-WORLD_SIZE."""
 _MPI_VARIABLES = (("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"), ("PMI_RANK", "PMI_SIZE"))
 """The rank and the world size, as Open MPI and MPICH name them."""
 

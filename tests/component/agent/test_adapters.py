@@ -149,6 +149,21 @@ def test_adapter_is_loaded_only_with_its_framework(tmp_path: Path) -> None:
     assert read_states(attempt) == {"minitrain": AdapterState.ACTIVE}
 
 
+def test_installed_adapter_describes_its_framework(tmp_path: Path) -> None:
+    attempt = HookedAttempt(tmp_path)
+    fields = 'trusted_packages=("minitrain",), group_timeouts={"minitrain": timedelta(hours=1)}'
+    add_adapter(attempt, "from datetime import timedelta\n" + break_example("modules=", f"{fields}, modules="))
+    code = """
+        import minitrain
+        from ciuic.hook import frameworks
+        from ciuic.hook.saves.save_hooks import find_user_code
+        assert frameworks.find_default_timeout("minitrain").total_seconds() == 3600
+        assert find_user_code([minitrain.Trainer.__init__]) == ""
+        assert find_user_code([lambda: None]) == "<lambda>"
+    """
+    assert attempt.run(code) == ""
+
+
 @pytest.mark.parametrize("version", ["1.9", "1.10.0a0+git1", "0.0.0"])
 def test_adapter_attaches_to_a_newer_or_unknown_version(tmp_path: Path, version: str) -> None:
     attempt = HookedAttempt(tmp_path)
@@ -192,6 +207,7 @@ def test_disabled_adapter_is_not_imported_and_only_workers_report_a_misspelled_n
         ("from ciuic", "raise SystemExit(3)\nfrom ciuic"),
         ("from ciuic", "form ciuic"),
         ('name="minitrain"', 'name="other"'),
+        ("modules=", "trusted_packages=None, modules="),
         ("ADAPTER = ", "ADAPTER = None and "),
         ("around.__name__", "around.__name__.replace('load', 'missing')"),
         ("def train_step(original, trainer)", "def train_step(original)"),

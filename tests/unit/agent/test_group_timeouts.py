@@ -10,6 +10,7 @@ from types import FunctionType, SimpleNamespace
 
 import pytest
 
+import ciuic.hook.adapters  # noqa: F401 - the adapters declare their frameworks
 from ciuic.hook.group_timeouts import TimeoutObserver
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR

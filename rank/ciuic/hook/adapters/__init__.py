@@ -1,4 +1,4 @@
-"""One adapter per training framework. Nothing outside of an adapter names its framework.
+"""One adapter per training framework. It also declares the names of the framework's packages and commands.
 
 An adapter wraps the functions that it finds in the script's version of the framework, from its oldest version on,
 because people run forks. It reports steps to `heartbeats`, and stages, saves and loads to `checkpoints`. If a function
@@ -11,6 +11,7 @@ adapter" in CONTRIBUTING.md lists the other steps. An adapter in a package of it
 
 from __future__ import annotations
 
+from .. import frameworks
 from . import (
     accelerate,
     deepspeed,
@@ -37,3 +38,5 @@ ADAPTERS: tuple[BuiltInAdapter, ...] = (
     megatron.SWIFT_ADAPTER,
 )
 """The built-in adapters. The agent reads their rules about files, and never loads an adapter from a user's package."""
+
+frameworks.built_in.extend(ADAPTERS)

@@ -8,8 +8,10 @@ from __future__ import annotations
 import builtins
 import io
 import os
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -106,9 +108,19 @@ def _attach(module: Any) -> None:
     heartbeats.report_as_phase(accelerator, "load_state", Phase.RESTORE)
 
 
+def _read_default_timeout() -> timedelta:
+    """Return the default timeout of process groups, which depends on the version."""
+    timeout: timedelta = sys.modules["accelerate"].InitProcessGroupKwargs().timeout
+    return timeout
+
+
 ADAPTER = BuiltInAdapter(
     "accelerate",
     {"accelerate.accelerator": _attach},
     {"accelerate": "0.27"},
     private_files=r"(^|/)(random_states_\d+\.pkl|(pytorch_model_fsdp(_\d+)?|optimizer_\d+)_rank\d+\.bin)$",
+    group_timeouts={"accelerate": _read_default_timeout},
+    trusted_packages=("accelerate",),
+    launchers=dict.fromkeys(("accelerate-launch", "accelerate.commands.launch"), "accelerate launch"),
+    launch_commands="accelerate[ -]launch",
 )

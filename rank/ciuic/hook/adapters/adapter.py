@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any
 
 
@@ -27,11 +28,20 @@ class Adapter:
     oldest_versions: Mapping[str, str]
     """The oldest supported version of each distribution, such as `2.1`. With an older one, the adapter attaches
     nothing."""
+    group_timeouts: Mapping[str, timedelta | Callable[[], timedelta]] = field(default_factory=dict)
+    """The default timeout that each package passes to its process groups, or a function that returns it. Only a longer
+    timeout counts as the script's choice."""
+    trusted_packages: tuple[str, ...] = ()
+    """The packages whose code only writes the checkpoint during a save. Any other code counts as the user's, and may
+    prevent automatic saves."""
 
 
 @dataclass(frozen=True)
 class BuiltInAdapter(Adapter):
-    """An adapter with rules about files. The agent applies them itself, even if the adapter or the hook is disabled."""
+    """An adapter with rules about files and commands, which are needed where its framework is never imported.
+
+    The agent applies the rules about files itself, even if the adapter or the hook is disabled.
+    """
 
     framework: str = ""
     """The name that the adapter passes to `checkpoints.begin_stage`, if that is not its own."""
@@ -43,3 +53,9 @@ class BuiltInAdapter(Adapter):
     """A regular expression for paths that only some ranks read, with `torch.load`. See `remote_files`."""
     pointer_files: str | None = None
     """A regular expression for paths that only name the newest checkpoint. They follow the restored one."""
+    launchers: Mapping[str, str] = field(default_factory=dict)
+    """The launcher to which each Python program or module belongs."""
+    front_ends: tuple[str, ...] = ()
+    """The programs that start a launcher, but would first join the process group if they saw RANK and WORLD_SIZE."""
+    launch_commands: str | None = None
+    """A regular expression for the first words of the commands in a shell script that start workers."""

@@ -7,8 +7,11 @@ numbers the job's steps.
 from __future__ import annotations
 
 import functools
+import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -177,6 +180,14 @@ def _attach_pipeline(module: Any) -> None:
     wrap(module.PipelineEngine, "train_batch", _train_pipeline_batch)
 
 
+def _read_default_timeout() -> timedelta:
+    """Return the default timeout of process groups, which depends on the version."""
+    if "DEEPSPEED_TIMEOUT" in os.environ:  # The variable is the user's choice.
+        return timedelta()
+    timeout: timedelta = sys.modules["deepspeed.constants"].default_pg_timeout
+    return timeout
+
+
 ADAPTER = BuiltInAdapter(
     "deepspeed",
     {"deepspeed.runtime.engine": _attach, "deepspeed.runtime.pipe.engine": _attach_pipeline},
@@ -184,4 +195,8 @@ ADAPTER = BuiltInAdapter(
     private_files=r"zero_pp_rank_\d+_mp_rank_\d+_optim_states\.pt$",
     on_demand_files=r"(expert|expp_rank|zero_pp_rank)_\d+_mp_rank_\d+_(model|optim)_states\.pt$",
     pointer_files=rf"(^|/){POINTER_FILE}(_universal)?$",
+    group_timeouts={"deepspeed": _read_default_timeout},
+    trusted_packages=("deepspeed",),
+    launchers=dict.fromkeys(("deepspeed", "deepspeed.launcher.runner", "deepspeed.launcher.launch"), "deepspeed"),
+    launch_commands="deepspeed(?= )",
 )

@@ -486,4 +486,5 @@ TORCHTITAN_ADAPTER = BuiltInAdapter(
     },
     {"torchtitan": "0.1"},
     private_files=r"(^|/)step-\d+/random-state-\d+\.pt$",
+    trusted_packages=("torchtitan",),
 )

@@ -21,6 +21,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -701,4 +702,8 @@ ADAPTER = BuiltInAdapter(
     framework=NAME,
     private_files=r"(^|/)checkpoint-\d+/rng_state_\d+\.pth$",
     on_demand_files=rf"(^|/)checkpoint-\d+/{re.escape(FSDP_OPTIMIZER_FILE)}$",
+    group_timeouts={"transformers": timedelta(minutes=30)},
+    trusted_packages=("transformers", "datasets", "peft", "trl", "sentence_transformers", "swift", "llamafactory"),
+    front_ends=("trl", "swift", "llamafactory-cli", "axolotl"),
+    launch_commands="(llamafactory-cli|axolotl) train|(trl|swift) (sft|pt|rlhf|dpo|grpo|kto)",
 )

@@ -18,6 +18,7 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -623,4 +624,6 @@ ADAPTER = BuiltInAdapter(
     },
     {"lightning": "2.2", "pytorch-lightning": "2.2"},
     framework=NAME,
+    group_timeouts=dict.fromkeys(("lightning", "lightning_fabric", "pytorch_lightning"), timedelta(minutes=30)),
+    trusted_packages=("lightning", "pytorch_lightning", "lightning_fabric", "lightning_utilities"),
 )

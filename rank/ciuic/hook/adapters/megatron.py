@@ -40,6 +40,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -752,6 +753,8 @@ ADAPTER = BuiltInAdapter(
     # Every rank looks for the first rank's file, to learn the format.
     on_demand_files=r"(^|/)iter_\d+/(?!mp_rank[0_]+/model)mp_rank[\d_]+/(model_optim_rng|distrib_optim)\.pt$",
     pointer_files=POINTER_FILES,
+    group_timeouts={"megatron.training": timedelta(minutes=10), "megatron.core": timedelta(minutes=30)},
+    trusted_packages=("megatron", "transformer_engine"),
 )
 BRIDGE_ADAPTER = BuiltInAdapter(
     "megatron.bridge",
@@ -770,4 +773,5 @@ SWIFT_ADAPTER = BuiltInAdapter(
     {"swift.megatron.utils.megatron_lm_utils": _attach_asynchronous_saves, _SWIFT_TRAINERS: _attach_swift},
     {"ms-swift": "4.0"},
     framework=SWIFT,
+    launch_commands="megatron (sft|pt|rlhf|dpo|grpo|kto)",
 )

@@ -8,13 +8,8 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
-LIBRARIES = (
-    *("ciuic", "torch", "torchao", "torchdata", "torchmetrics", "torchtitan", "bitsandbytes", "apex"),
-    *("transformers", "accelerate", "datasets", "peft", "trl", "sentence_transformers", "swift", "llamafactory"),
-    *("lightning", "pytorch_lightning", "lightning_fabric", "lightning_utilities"),
-    *("deepspeed", "megatron", "transformer_engine"),
-)
-"""These packages only write the checkpoint. Any other code counts as the user's, even if pip has installed it."""
+from .. import frameworks
+
 STATE_METHODS = ("state_dict", "get_extra_state", "sharded_state_dict", "state_dict_for_save_checkpoint")
 
 
@@ -47,13 +42,23 @@ def list_state_hooks(*owners: Any) -> Iterator[object]:
 
 def find_user_code(functions: Iterable[object]) -> str:
     """Return the name of the first function that is not from a known library, or an empty string."""
-    roots = tuple(f"{path}/" for name in LIBRARIES for path in getattr(sys.modules.get(name), "__path__", ()))
+    roots = tuple(_list_trusted_paths())
     for function in functions:
         for layer in _unwrap(function):
             code = getattr(layer, "__code__", None) or getattr(type(layer).__call__, "__code__", None)
             if code is not None and not _is_library(code.co_filename, roots):
                 return str(getattr(layer, "__qualname__", type(layer).__qualname__))
     return ""
+
+
+def _list_trusted_paths() -> Iterator[str]:
+    """Yield the directory of each trusted package that has been imported, or its file if it is a single module."""
+    for name in ("ciuic", *frameworks.list_trusted_packages()):
+        module: Any = sys.modules.get(name)
+        if hasattr(module, "__path__"):
+            yield from (f"{path}/" for path in module.__path__)
+        elif getattr(module, "__file__", None):
+            yield module.__file__
 
 
 def _is_library(file: str, roots: tuple[str, ...]) -> bool:
