@@ -24,7 +24,7 @@ async def measure_row(interface: str) -> str:
 
 
 def main() -> None:
-    rows = "\n".join(asyncio.run(measure_row(interface)) for interface in ("eth0", "auto"))
+    rows = "\n".join(asyncio.run(measure_row(interface)) for interface in ("eth0", "Auto"))
     markdown = f"""## Right and wrong network interface
 
 Measured once with `make bench NAME=interfaces` on {datetime.now(UTC):%Y-%m-%d},

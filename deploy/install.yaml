@@ -129,8 +129,8 @@ spec:
             - message: 'hook.disabledAdapters has no effect with training or hook.mode: Disabled, which load no adapter; remove
                 it'
               rule: '!has(self.hook.disabledAdapters) || has(self.command) && self.hook.mode != ''Disabled'''
-            - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
-              rule: (has(self.accelerator) && self.accelerator == 'custom') == has(self.customAccelerator)
+            - message: 'customAccelerator and accelerator: Custom must be used together; set both or neither'
+              rule: (has(self.accelerator) && self.accelerator == 'Custom') == has(self.customAccelerator)
             - message: code and packageIndex require command, because the built-in trainer installs nothing; remove them
               rule: has(self.command) || !has(self.code) && !has(self.packageIndex)
             - message: elastic requires the built-in trainer, because the global batch of a command would change with the
@@ -165,13 +165,13 @@ spec:
               accelerator:
                 type: string
                 description: The accelerator vendor, which determines the resource name, collective backend and environment
-                  variables. With `custom`, they come from customAccelerator.
+                  variables. With `Custom`, they come from customAccelerator.
                 enum:
                 - nvidia
                 - ascend
                 - cambricon
                 - cpu
-                - custom
+                - Custom
               customAccelerator:
                 type: object
                 description: Describes an accelerator that is not built in. Both DeepSpeed and PyTorch (natively or through
@@ -242,12 +242,12 @@ spec:
                 - message: training.rankWeights requires a microBatchSize above 1, because each rank gets at least one sample;
                     raise microBatchSize, or remove rankWeights
                   rule: '!has(self.rankWeights) || (type(self.microBatchSize) == int && self.microBatchSize > 1) || has(self.deepspeed)'
-                - message: training.microBatchSize auto requires a fixed number of samples per step; set microBatchSize to
+                - message: training.microBatchSize Auto requires a fixed number of samples per step; set microBatchSize to
                     a number, or remove accumulation.mode
-                  rule: self.microBatchSize != 'auto' || self.accumulation.mode == 'Fixed'
-                - message: training.microBatchSize auto requires accumulation.steps above 1; set it to the number of samples
+                  rule: self.microBatchSize != 'Auto' || self.accumulation.mode == 'Fixed'
+                - message: training.microBatchSize Auto requires accumulation.steps above 1; set it to the number of samples
                     per rank and optimizer step, for example 16
-                  rule: self.microBatchSize != 'auto' || (has(self.accumulation.steps) && self.accumulation.steps > 1) ||
+                  rule: self.microBatchSize != 'Auto' || (has(self.accumulation.steps) && self.accumulation.steps > 1) ||
                     has(self.deepspeed)
                 - message: training.learningRate.peak must be at most 0.002 with a DeepSeek preset, and its default is for
                     the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite
@@ -257,7 +257,7 @@ spec:
                   rule: has(self.data.sources) || self.data.path != '/opt/ciuic/data/kjv' || !(has(self.model.config) || has(self.model.pretrained)
                     || has(self.model.preset) && self.model.preset != 'Tiny')
                 - message: 'training.sequenceLength is required for this model: the default of 64 tokens is only for the Tiny
-                    test model; set it to a number such as 4096, or to auto'
+                    test model; set it to a number such as 4096, or to Auto'
                   rule: has(self.sequenceLength) || !(has(self.model.config) || has(self.model.pretrained) || has(self.model.preset)
                     && self.model.preset != 'Tiny')
                 - message: training.export.path would overwrite model.pretrained; choose another path
@@ -847,25 +847,25 @@ spec:
                         - Skip
                   sequenceLength:
                     description: The number of tokens per sample of plain text, and the limit for a record. Required, except
-                      for the Tiny test model, which defaults to 64. `auto` selects the largest power of two that the memory,
-                      data and model allow at the first start, and keeps it for the run. For `auto`, the model's limit is
+                      for the Tiny test model, which defaults to 64. `Auto` selects the largest power of two that the memory,
+                      data and model allow at the first start, and keeps it for the run. For `Auto`, the model's limit is
                       4096 with a preset, or max_position_embeddings with a config.
                     minimum: 8
                     maximum: 1048576
                     x-kubernetes-validations:
-                    - message: training.sequenceLength must be a number without quotes, or auto; 4096 is common
-                      rule: type(self) == int || self == 'auto'
+                    - message: training.sequenceLength must be a number without quotes, or Auto; 4096 is common
+                      rule: type(self) == int || self == 'Auto'
                     x-kubernetes-int-or-string: true
                   microBatchSize:
-                    description: The number of samples per rank in one micro-step (forward and backward pass). With `auto`,
+                    description: The number of samples per rank in one micro-step (forward and backward pass). With `Auto`,
                       each rank processes accumulation.steps samples per optimizer step, in the largest micro-batches that
                       fit in memory. For conversations and prompts, a sample is one record, as in TRL and LLaMA-Factory.
                     default: 4
                     minimum: 1
                     maximum: 65536
                     x-kubernetes-validations:
-                    - message: training.microBatchSize must be a number without quotes, or auto; smaller values use less memory
-                      rule: type(self) == int || self == 'auto'
+                    - message: training.microBatchSize must be a number without quotes, or Auto; smaller values use less memory
+                      rule: type(self) == int || self == 'Auto'
                     x-kubernetes-int-or-string: true
                   activationCheckpointing:
                     type: string
@@ -1014,13 +1014,13 @@ spec:
                         - Linear
                   precision:
                     type: string
-                    description: The precision of the forward and backward passes. `auto` selects bf16 on accelerators and
+                    description: The precision of the forward and backward passes. `Auto` selects bf16 on accelerators and
                       fp32 on CPUs. `fp16` uses dynamic loss scaling. `fp8` uses FP8 in large linear layers and bf16 elsewhere,
                       on NVIDIA Ada, Hopper or later; other devices fall back to bf16 and raise the warning PrecisionUnavailable.
                       Master weights and optimizer state are always fp32.
-                    default: auto
+                    default: Auto
                     enum:
-                    - auto
+                    - Auto
                     - bf16
                     - fp16
                     - fp32
@@ -1349,7 +1349,7 @@ spec:
                       batches:
                         type: integer
                         description: The number of batches per evaluation. A batch has microBatchSize samples per rank, or
-                          accumulation.steps samples if microBatchSize is `auto`. For conversations and prompts, it has as
+                          accumulation.steps samples if microBatchSize is `Auto`. For conversations and prompts, it has as
                           many records as an optimizer step.
                         default: 4
                         minimum: 1
@@ -2180,14 +2180,15 @@ spec:
                 properties:
                   interface:
                     type: string
-                    description: 'The network interface for collective operations. `auto` measures the interfaces and selects
+                    description: 'The network interface for collective operations. `Auto` measures the interfaces and selects
                       the fastest that connects all pods. Other values use the syntax of NCCL_SOCKET_IFNAME: a list of names
                       or prefixes, with `=` for exact names and `^` to exclude. By default, the collective library chooses.'
                     maxLength: 255
                     x-kubernetes-validations:
-                    - message: network.interface must be auto, or interface names as in NCCL_SOCKET_IFNAME, for example ib0,
-                        =eth1,eth2 or ^docker
+                    - message: network.interface must be Auto (with a capital A), or interface names as in NCCL_SOCKET_IFNAME,
+                        for example ib0, =eth1,eth2 or ^docker
                       rule: self.matches('^[=^]{0,2}[A-Za-z0-9_.@-]{1,15}(,[A-Za-z0-9_.@-]{1,15})*$') && !self.startsWith('=^')
+                        && self != 'auto'
                   rdma:
                     type: object
                     description: Configures RDMA devices for the training pods.
@@ -3116,15 +3117,15 @@ spec:
                         description: The attempt that wrote the checkpoint.
                       tier:
                         type: string
-                        description: 'The storage tier of the checkpoint: memory, directory, store, or automatic for an automatic
+                        description: 'The storage tier of the checkpoint: Memory, Directory, Store, or Automatic for an automatic
                           save in the pods.'
                         enum: &id003
-                        - memory
-                        - directory
-                        - automatic
-                        - peer
-                        - store
-                        - none
+                        - Memory
+                        - Directory
+                        - Automatic
+                        - Peer
+                        - Store
+                        - None
                       at:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
@@ -3143,7 +3144,7 @@ spec:
                         description: The attempt that wrote the checkpoint.
                       tier:
                         type: string
-                        description: 'The storage tier of the checkpoint: memory, directory, store, or automatic for an automatic
+                        description: 'The storage tier of the checkpoint: Memory, Directory, Store, or Automatic for an automatic
                           save in the pods.'
                         enum: *id003
                       at:
@@ -3693,8 +3694,8 @@ spec:
             description: A class lists the namespaces that may use it, and defaults for their jobs. These mean the same as
               in a job.
             x-kubernetes-validations:
-            - message: 'customAccelerator and accelerator: custom must be used together; set both or neither'
-              rule: (has(self.accelerator) && self.accelerator == 'custom') == has(self.customAccelerator)
+            - message: 'customAccelerator and accelerator: Custom must be used together; set both or neither'
+              rule: (has(self.accelerator) && self.accelerator == 'Custom') == has(self.customAccelerator)
             properties:
               namespaces:
                 type: array
@@ -3731,7 +3732,7 @@ spec:
                 - ascend
                 - cambricon
                 - cpu
-                - custom
+                - Custom
               customAccelerator:
                 type: object
                 description: Describes an accelerator that is not built in. Both DeepSpeed and PyTorch (natively or through
@@ -3961,14 +3962,15 @@ spec:
                 properties:
                   interface:
                     type: string
-                    description: 'The network interface for collective operations. `auto` measures the interfaces and selects
+                    description: 'The network interface for collective operations. `Auto` measures the interfaces and selects
                       the fastest that connects all pods. Other values use the syntax of NCCL_SOCKET_IFNAME: a list of names
                       or prefixes, with `=` for exact names and `^` to exclude. By default, the collective library chooses.'
                     maxLength: 255
                     x-kubernetes-validations:
-                    - message: network.interface must be auto, or interface names as in NCCL_SOCKET_IFNAME, for example ib0,
-                        =eth1,eth2 or ^docker
+                    - message: network.interface must be Auto (with a capital A), or interface names as in NCCL_SOCKET_IFNAME,
+                        for example ib0, =eth1,eth2 or ^docker
                       rule: self.matches('^[=^]{0,2}[A-Za-z0-9_.@-]{1,15}(,[A-Za-z0-9_.@-]{1,15})*$') && !self.startsWith('=^')
+                        && self != 'auto'
                   rdma:
                     type: object
                     description: Configures RDMA devices for the training pods.

@@ -477,8 +477,8 @@ PEER_UNREACHABLE = Signature(
     Scope.LINK,
     Text("NCCL cannot connect to another rank.", "NCCL 无法连接到另一个 rank。"),
     Text(
-        "Set network.interface: auto, and allow all TCP ports between the job's pods.",
-        "请设置 network.interface: auto，并放通任务各 Pod 之间的所有 TCP 端口。",
+        "Set network.interface: Auto, and allow all TCP ports between the job's pods.",
+        "请设置 network.interface: Auto，并放通任务各 Pod 之间的所有 TCP 端口。",
     ),
     pattern=(
         r"socket\w*Connect\w*: [Cc]onnect to \S+ (?:failed|returned [\w ]+, exceeded)"

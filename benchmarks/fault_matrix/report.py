@@ -11,7 +11,7 @@ from benchmarks.fault_matrix.outages import OUTAGES, Outage
 ALL: tuple[Case | Outage, ...] = (*CASES, *OUTAGES)
 RUNNING_SECONDS = 10.0
 """The target time from the restart decision until the ranks are running."""
-NEXT_STEP_SECONDS = {"memory": 3.0, "store": 5.0}
+NEXT_STEP_SECONDS = {"Memory": 3.0, "Store": 5.0}
 """The target median time from a killed rank to the next step, by restore tier."""
 MIN_ATTRIBUTION_RATE = 0.9
 """The minimum fraction of injections that must be attributed to the correct rank."""
@@ -72,7 +72,7 @@ def row(case: Case | Outage, samples: list[Injection], commit: str) -> str:
         action(case, samples),
         format_percentiles([injection.running for injection in samples]) if restarts else "",
         format_percentiles([injection.next_step for injection in samples]) if restarts else "",
-        ", ".join(sorted({injection.tier for injection in samples})),
+        ", ".join(sorted({injection.tier.lower() for injection in samples})),
         max(injection.lost_steps for injection in samples),
         sum(injection.wrong for injection in samples),
         describe_missed_targets(case, samples),
@@ -111,7 +111,9 @@ def describe_missed_targets(case: Case | Outage, samples: list[Injection]) -> st
         late[f"restart within {RUNNING_SECONDS:g} s"] = running > RUNNING_SECONDS and not case.waits
         for tier, seconds in NEXT_STEP_SECONDS.items() if case.kills else ():
             took = [injection.next_step for injection in samples if injection.tier == tier]
-            late[f"next step within {seconds:g} s from {tier}"] = bool(took) and statistics.median(took) > seconds
+            late[f"next step within {seconds:g} s from {tier.lower()}"] = (
+                bool(took) and statistics.median(took) > seconds
+            )
     return "; ".join(f"missed: {description}" for description, is_late in late.items() if is_late) or "met"
 
 

@@ -183,7 +183,7 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True):
     compatibility_key: str
     data_digest: str
     sequence_length: int
-    """Tokens per sample, with `auto` resolved."""
+    """Tokens per sample, with `Auto` resolved."""
     data_paths: tuple[str, ...]
     """An export looks for the tokenizer in these paths by default. They are never compared, so the data may move."""
     pretrained_revision: str | None = None

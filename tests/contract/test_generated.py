@@ -17,6 +17,7 @@ from ciuic_api.spec.mutability import REPLACES_PODS, RUN_FIELDS
 from tests.support import ROOT
 from tools.api_reference import api_markdown, reasons_markdown
 from tools.crd import (
+    INT_OR_STRING,
     LIST_KEYS,
     LIST_TYPE,
     class_resource_definition,
@@ -146,6 +147,16 @@ def test_ranges_are_not_cel_rules(fields: dict[str, Any]) -> None:
             assert not re.search(r"\bself [<>]", rule["rule"]), path
         if node.get("type") in ("integer", "number") and ".spec." in path and "podTemplate" not in path:
             assert node.keys() >= {"minimum", "maximum"}, path
+
+
+def test_enumerations_are_capitalized(fields: dict[str, Any]) -> None:
+    names = {"nvidia", "ascend", "cambricon", "cpu", "bf16", "fp16", "fp32", "fp8", "sigmoid", "softmax"}
+    for path, node in fields.items():
+        values = list(node.get("enum", ()))
+        if INT_OR_STRING in node:  # Its words are in a rule.
+            values += re.findall(r"self == '(\w+)'", node["x-kubernetes-validations"][0]["rule"])
+        for value in values:
+            assert value in names or re.fullmatch(r"[A-Z][A-Za-z0-9-]*", value), f"{path}: {value}"
 
 
 def test_off_is_spelled_disabled(fields: dict[str, Any]) -> None:

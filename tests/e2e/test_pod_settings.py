@@ -33,7 +33,7 @@ def test_pod_settings_reach_the_ranks(apply: Apply, deepseek: Command) -> None:
         script(
             "look",
             PRINT_SETTINGS,
-            network={"interface": "auto"},
+            network={"interface": "Auto"},
             memory={"shm": "96Mi", "transparentHugePages": "Disabled"},
             cache={"medium": "EmptyDir"},
         )

@@ -53,7 +53,7 @@ def from_schema(node: Json, definitions: Json) -> Strategy:
     if "pattern" in node:
         return st.from_regex(node["pattern"], fullmatch=True)
     if INT_OR_STRING in node:
-        return st.integers(node["minimum"], node["maximum"]) | st.just("auto")
+        return st.integers(node["minimum"], node["maximum"]) | st.just("Auto")
     if "minimum" in node:
         low, high = node["minimum"], node["maximum"]
         return _SCALARS[node["type"]].map(lambda value: min(max(value, low), high)) | st.sampled_from([low, high])

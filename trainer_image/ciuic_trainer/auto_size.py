@@ -1,4 +1,4 @@
-"""Chooses the micro-batch size and sequence length for `auto` settings, and checks that training and snapshots fit in
+"""Chooses the micro-batch size and sequence length for `Auto` settings, and checks that training and snapshots fit in
 memory."""
 
 from collections.abc import Sequence
@@ -15,9 +15,9 @@ from ciuic_trainer.errors import ConfigurationError
 
 
 def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEnv, available: MemoryBudget) -> Training:
-    """Replace `auto` sizes with values that fit in memory, or raise ConfigurationError."""
+    """Replace `Auto` sizes with values that fit in memory, or raise ConfigurationError."""
     # The data cursor in a checkpoint is only valid for the same sequence length.
-    if training.sequence_length == "auto" and env.restore is not None:
+    if training.sequence_length == "Auto" and env.restore is not None:
         saved_length = read_run_metadata(env, env.restore).sequence_length
         training = training.model_copy(update={"sequence_length": saved_length})
     splits = [Split.TRAIN]

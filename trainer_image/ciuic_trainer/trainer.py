@@ -257,7 +257,7 @@ class Trainer:
         return any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources)
 
     def _setup_memory(self, training: Training) -> None:
-        """Resolve the `auto` settings and place the snapshots. This must happen before the model takes any memory."""
+        """Resolve the `Auto` settings and place the snapshots. This must happen before the model takes any memory."""
         env, budget = self.env, measure_available_memory(self.device, self.env, training)
         self.training: Training = fit_to_memory(training, self.sources, env, budget)
         needed = budget.estimate(self.training, env.world_size)

@@ -196,7 +196,7 @@ class PreflightRunner:
             return
         if directive.interface and (own := find_counterpart(directive.interface, self._checked.interfaces)):
             interface_env = parse_vendor(self._config.accelerator).interface_env
-            selected = build_interface_variables(interface_env, [own.name], "network.interface is auto")
+            selected = build_interface_variables(interface_env, [own.name], "network.interface is Auto")
             self._launcher.preflight_variables = (*self._checked.variables, *selected)
         request = directive.benchmark or directive.probes
         if directive.run or directive.finish:

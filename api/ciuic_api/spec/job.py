@@ -84,8 +84,8 @@ class CustomAccelerator(Schema):
 
 
 CUSTOM_ACCELERATOR_RULE = cel(
-    "(has(self.accelerator) && self.accelerator == 'custom') == has(self.customAccelerator)",
-    "customAccelerator and accelerator: custom must be used together; set both or neither",
+    "(has(self.accelerator) && self.accelerator == 'Custom') == has(self.customAccelerator)",
+    "customAccelerator and accelerator: Custom must be used together; set both or neither",
 )
 
 
@@ -228,7 +228,7 @@ class JobSpec(Schema):
     """The number of training processes in each pod, one per accelerator."""
     accelerator: Accelerator = Accelerator.NVIDIA
     """The accelerator vendor, which determines the resource name, collective backend and environment variables. With
-    `custom`, they come from customAccelerator."""
+    `Custom`, they come from customAccelerator."""
     custom_accelerator: CustomAccelerator | None = None
     image: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
     """The image of the rank pods. A `command` can use any image, because the agent is injected. `training` needs the

@@ -67,7 +67,7 @@ class ObservedCheckpoint(Schema):
     attempt: int
     """The attempt that wrote the checkpoint."""
     tier: Tier
-    """The storage tier of the checkpoint: memory, directory, store, or automatic for an automatic save in the pods."""
+    """The storage tier of the checkpoint: Memory, Directory, Store, or Automatic for an automatic save in the pods."""
     at: str
     """When the operator first observed the checkpoint, in RFC 3339 format."""
 
@@ -153,9 +153,9 @@ class Failure(Problem):
     failed_at: str | None = None
     """When the failure occurred according to the agent, in RFC 3339 format with milliseconds."""
     restored: CheckpointId | None = None
-    """The checkpoint restored after the failure. If it is absent and `tier` is none, the job restarted at step 0."""
+    """The checkpoint restored after the failure. If it is absent and `tier` is None, the job restarted at step 0."""
     tier: Tier | None = None
-    """The source of the restored checkpoint: memory, directory, peer (a replica in another pod), store or none. Absent
+    """The source of the restored checkpoint: Memory, Directory, Peer (a replica in another pod), Store or None. Absent
     until the ranks restart.
     """
     lost_steps: int | None = None

@@ -37,7 +37,7 @@ class ComparedFact(Schema):
 
 
 class InterfaceCandidate(Schema):
-    """A network that `network.interface: auto` considered."""
+    """A network that `network.interface: Auto` considered."""
 
     name: Label
     """The name of the interface in slot 0."""
@@ -81,7 +81,7 @@ class PreflightStatus(Schema):
     facts: Annotated[tuple[ComparedFact, ...], Truncated(MAX_TABLE_ROWS)] = ()
     """The versions and settings of the pods."""
     interface: Annotated[str | None, Truncated(80)] = None
-    """The interface that `network.interface: auto` selected."""
+    """The interface that `network.interface: Auto` selected."""
     interfaces: Annotated[tuple[InterfaceCandidate, ...], Truncated(MAX_TABLE_ROWS)] = ()
     """The interfaces that were considered, starting with the selected one."""
     peak_megabits_per_second: int = 0

@@ -34,7 +34,7 @@ Beta = Annotated[float, Field(ge=0, lt=1)]
 
 
 class Precision(enum.StrEnum):
-    AUTO = "auto"
+    AUTO = "Auto"
     BF16 = "bf16"
     FP16 = "fp16"
     FP32 = "fp32"

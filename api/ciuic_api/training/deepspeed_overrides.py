@@ -107,9 +107,9 @@ def _find_batch_conflicts(training: "Training", world_size: int) -> Iterator[str
     if training.rank_weights is not None and size == 1:
         yield "training.rankWeights requires a microBatchSize above 1 (raise it, or remove rankWeights)"
     has_one_micro_step = micro_steps == 1 and training.accumulation.mode is AccumulationMode.FIXED
-    if training.micro_batch_size == "auto" and has_one_micro_step:
+    if training.micro_batch_size == "Auto" and has_one_micro_step:
         yield (
-            "training.microBatchSize auto requires accumulation.steps above 1 (set it to the samples per rank and step)"
+            "training.microBatchSize Auto requires accumulation.steps above 1 (set it to the samples per rank and step)"
         )
 
 

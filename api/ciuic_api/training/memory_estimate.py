@@ -40,10 +40,10 @@ GRADIENT_BYTES = 4
 MAX_LOGITS_PER_CHUNK = 2**28
 """A micro-batch with more logits than this computes its loss in chunks. A chunk takes 3.5 GiB at its peak in bf16."""
 AUTO_MEMORY_FRACTION = 0.8
-"""The fraction of device memory that `auto` sizes can use. The rest is reserved for library buffers and
+"""The fraction of device memory that `Auto` sizes can use. The rest is reserved for library buffers and
 fragmentation."""
 MIN_AUTO_SEQUENCE_LENGTH = 512
-"""The shortest sequence length that is suggested, or selected by `auto`, to save memory."""
+"""The shortest sequence length that is suggested, or selected by `Auto`, to save memory."""
 HOST, DISK = {"device": "cpu"}, {"device": "nvme", "nvme_path": "/cache"}
 OFFLOADS: tuple[dict[str, dict[str, str]], ...] = (
     {},
@@ -261,7 +261,7 @@ def _estimate_pass_bytes(training: "Training", element_bytes: int, *, has_mask: 
 
 
 def _estimate_kept_bytes(training: "Training", element_bytes: int, layer_bytes: int, *, cpu: bool) -> int:
-    """Return the memory that activation checkpointing would save, or 0 if it is on or `auto` is not resolved yet."""
+    """Return the memory that activation checkpointing would save, or 0 if it is on or `Auto` is not resolved yet."""
     if training.activation_checkpointing is not ActivationCheckpointing.DISABLED:
         return 0
     model = training.model.dimensions(training.expert_parallel)
@@ -309,9 +309,9 @@ def split_samples(total: int, weights: Sequence[int]) -> tuple[int, ...]:
 
 
 def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudget, longest: int) -> "Training":
-    """Replace `auto` sequence length and micro-batch size with the largest values that fit in memory.
+    """Replace `Auto` sequence length and micro-batch size with the largest values that fit in memory.
 
-    Then resolve `auto` activation checkpointing. It comes last, so that it cannot change the sizes and thus the
+    Then resolve `Auto` activation checkpointing. It comes last, so that it cannot change the sizes and thus the
     results. `longest` is the longest sequence, in tokens, that the data can provide.
     """
     # Larger sizes must not push the snapshots out of memory, so these are placed next to the smallest sizes first.
@@ -322,12 +322,12 @@ def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudg
         usable = replace(budget, host=int(AUTO_MEMORY_FRACTION * budget.host))
     else:
         usable = replace(budget, device=int(AUTO_MEMORY_FRACTION * budget.device))
-    if training.sequence_length == "auto":
+    if training.sequence_length == "Auto":
         lengths = _candidate_lengths(min(longest, training.model.max_sequence_length()))
         training = _select_first_fit(
             [training.model_copy(update={"sequence_length": length}) for length in lengths], world_size, usable
         )
-    if training.micro_batch_size == "auto":
+    if training.micro_batch_size == "Auto":
         samples = training.get_micro_steps()
         divisors = (number for number in range(1, samples + 1) if samples % number == 0)
         training = _select_first_fit(

@@ -498,7 +498,7 @@ class Model(Schema):
         return replace(PRESETS[self.preset or Preset.TINY], **configured)
 
     def max_sequence_length(self) -> int:
-        """Return the longest sequence, in tokens, that `sequenceLength: auto` can select for this model."""
+        """Return the longest sequence, in tokens, that `sequenceLength: Auto` can select for this model."""
         configured = getattr(self.config, "max_position_embeddings", None)
         return configured if isinstance(configured, int) else PRESET_SEQUENCE_LENGTH
 

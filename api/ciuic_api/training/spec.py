@@ -126,7 +126,7 @@ MAX_SAMPLE_MODEL_PARAMETERS = 10_000_000
 TEST_SEQUENCE_LENGTH = 64
 SEQUENCE_LENGTH_REQUIRED = (
     f"training.sequenceLength is required for this model: the default of {TEST_SEQUENCE_LENGTH} tokens is only for the"
-    " Tiny test model; set it to a number such as 4096, or to auto"
+    " Tiny test model; set it to a number such as 4096, or to Auto"
 )
 DATA_REQUIRED = (
     "training.data is required for this model: the bundled sample text is only for the Tiny test model; set"
@@ -281,7 +281,7 @@ class Evaluation(Schema):
     """The number of optimizer steps between evaluations. 0 disables evaluation."""
     batches: Annotated[int, bounded(1, 10**6)] = 4
     """The number of batches per evaluation. A batch has microBatchSize samples per rank, or accumulation.steps samples
-    if microBatchSize is `auto`. For conversations and prompts, it has as many records as an optimizer step."""
+    if microBatchSize is `Auto`. For conversations and prompts, it has as many records as an optimizer step."""
 
 
 class Adam(Schema):
@@ -428,18 +428,18 @@ class RankWeights(Schema):
 
 
 def _number_or_auto(value: Any) -> Any:
-    """Check that a value is an integer or `auto`.
+    """Check that a value is an integer or `Auto`.
 
     This gives one error, where pydantic would give one per union member.
     """
-    if value not in ("auto", None) and not isinstance(value, int):
-        raise ValueError("write a number, or auto")
+    if value not in ("Auto", None) and not isinstance(value, int):
+        raise ValueError("write a number, or Auto")
     return value
 
 
 def _bounded_or_auto(field: str, low: int, high: int, remedy: str) -> Any:
-    """Declare a field that is either `auto` or an integer in an inclusive range."""
-    rule = cel("type(self) == int || self == 'auto'", f"{field} must be a number without quotes, or auto; {remedy}")
+    """Declare a field that is either `Auto` or an integer in an inclusive range."""
+    rule = cel("type(self) == int || self == 'Auto'", f"{field} must be a number without quotes, or Auto; {remedy}")
     return Field(json_schema_extra={"x-kubernetes-int-or-string": True, "minimum": low, "maximum": high} | rules(rule))
 
 
@@ -490,14 +490,14 @@ class Training(Schema):
             " one sample; raise microBatchSize, or remove rankWeights",
         ),
         cel(
-            "self.microBatchSize != 'auto' || self.accumulation.mode == 'Fixed'",
-            "training.microBatchSize auto requires a fixed number of samples per step;"
+            "self.microBatchSize != 'Auto' || self.accumulation.mode == 'Fixed'",
+            "training.microBatchSize Auto requires a fixed number of samples per step;"
             " set microBatchSize to a number, or remove accumulation.mode",
         ),
         cel(
-            "self.microBatchSize != 'auto' || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
+            "self.microBatchSize != 'Auto' || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
             " || has(self.deepspeed)",
-            "training.microBatchSize auto requires accumulation.steps above 1; set it to the number of samples per rank"
+            "training.microBatchSize Auto requires accumulation.steps above 1; set it to the number of samples per rank"
             " and optimizer step, for example 16",
         ),
         cel(
@@ -550,20 +550,20 @@ class Training(Schema):
     parts get no adapter. If a pattern matches nothing, the job fails and lists the available names."""
     data: Data = Data()
     sequence_length: Annotated[
-        int | Literal["auto"] | None,
+        int | Literal["Auto"] | None,
         BeforeValidator(_number_or_auto),
         _bounded_or_auto("training.sequenceLength", 8, 1048576, "4096 is common"),
     ] = None
     """The number of tokens per sample of plain text, and the limit for a record.
-    Required, except for the Tiny test model, which defaults to 64. `auto` selects the
-    largest power of two that the memory, data and model allow at the first start, and keeps it for the run. For `auto`,
+    Required, except for the Tiny test model, which defaults to 64. `Auto` selects the
+    largest power of two that the memory, data and model allow at the first start, and keeps it for the run. For `Auto`,
     the model's limit is 4096 with a preset, or max_position_embeddings with a config."""
     micro_batch_size: Annotated[
-        int | Literal["auto"],
+        int | Literal["Auto"],
         BeforeValidator(_number_or_auto),
         _bounded_or_auto("training.microBatchSize", 1, 65536, "smaller values use less memory"),
     ] = 4
-    """The number of samples per rank in one micro-step (forward and backward pass). With `auto`, each rank processes
+    """The number of samples per rank in one micro-step (forward and backward pass). With `Auto`, each rank processes
     accumulation.steps samples per optimizer step, in the largest micro-batches that fit in memory. For conversations
     and prompts, a sample is one record, as in TRL and LLaMA-Factory."""
     activation_checkpointing: ActivationCheckpointing | None = None
@@ -577,7 +577,7 @@ class Training(Schema):
     rank_weights: RankWeights | None = None
     accumulation: Accumulation = Accumulation()
     precision: Precision = Precision.AUTO
-    """The precision of the forward and backward passes. `auto` selects bf16 on accelerators and fp32 on CPUs. `fp16`
+    """The precision of the forward and backward passes. `Auto` selects bf16 on accelerators and fp32 on CPUs. `fp16`
     uses dynamic loss scaling. `fp8` uses FP8 in large linear layers and bf16 elsewhere, on NVIDIA Ada, Hopper or later;
     other devices fall back to bf16 and raise the warning PrecisionUnavailable. Master weights and optimizer state are
     always fp32."""
@@ -663,13 +663,13 @@ class Training(Schema):
         return None
 
     def get_micro_batch_size(self) -> int:
-        """Return the micro-batch size per rank, or its lower bound of 1 if `auto` has not been resolved yet."""
+        """Return the micro-batch size per rank, or its lower bound of 1 if `Auto` has not been resolved yet."""
         return self.micro_batch_size if isinstance(self.micro_batch_size, int) else 1
 
     def get_sequence_length(self) -> int:
-        """Return the sequence length in tokens, or the shortest automatic length if `auto` has not been resolved
+        """Return the sequence length in tokens, or the shortest automatic length if `Auto` has not been resolved
         yet."""
-        if self.sequence_length == "auto":
+        if self.sequence_length == "Auto":
             return MIN_AUTO_SEQUENCE_LENGTH
         return self.sequence_length or TEST_SEQUENCE_LENGTH
 

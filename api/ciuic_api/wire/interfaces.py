@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from .preflight import Interface, Variable
 
-AUTO = "auto"
+AUTO = "Auto"
 
 
 def match_interfaces(pattern: str, interfaces: Sequence[Interface]) -> list[Interface]:

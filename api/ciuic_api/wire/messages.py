@@ -817,15 +817,15 @@ class Report(Message, frozen=True, kw_only=True):
 class Tier(enum.StrEnum):
     """The storage tier that a checkpoint is restored from."""
 
-    MEMORY = "memory"
-    DIRECTORY = "directory"
+    MEMORY = "Memory"
+    DIRECTORY = "Directory"
     """The checkpoint directory of a custom script. Only the status distinguishes it from the memory tier."""
-    AUTOMATIC = "automatic"
+    AUTOMATIC = "Automatic"
     """An automatic save of a custom script, in the memory or on the disk of the pods. Only the status uses this
     value."""
-    PEER = "peer"
-    STORE = "store"
-    NONE = "none"
+    PEER = "Peer"
+    STORE = "Store"
+    NONE = "None"
     """There was no checkpoint to restore. This value only appears in the failure history."""
 
 
@@ -962,7 +962,7 @@ class Directive(Message, frozen=True, kw_only=True):
     """The patterns that the agent searches for in the ranks' output."""
     preflight_mode: PreflightMode = PreflightMode.REQUIRE
     interface: Interface | None = None
-    """The interface of slot 0 that `network.interface: auto` selected. Each pod uses its own on the same network."""
+    """The interface of slot 0 that `network.interface: Auto` selected. Each pod uses its own on the same network."""
     probes: tuple[ProbeTarget, ...] = ()
     benchmark: BenchmarkRequest | None = None
     routine_interval_seconds: float = REPORT_INTERVAL_SECONDS

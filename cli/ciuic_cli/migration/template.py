@@ -121,7 +121,7 @@ def find_accelerator(container: Json, notes: list[str]) -> tuple[Json, int | Non
             return {"accelerator": "nvidia"}, count
         if resource in CUSTOM_ACCELERATORS:
             custom = {"resource": resource, **CUSTOM_ACCELERATORS[resource]}
-            return {"accelerator": "custom", "customAccelerator": custom}, count
+            return {"accelerator": "Custom", "customAccelerator": custom}, count
         for name, vendor in VENDORS.items():
             if vendor.resource == resource:
                 return {"accelerator": name}, count

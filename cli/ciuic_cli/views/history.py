@@ -142,9 +142,9 @@ def _format_recovery(entry: Failure, job: JobSummary) -> str:
         return UNKNOWN
     parts = []
     if entry.restored is not None and job.capabilities.has_managed_loop:
-        parts.append(f"from step {entry.restored.step} ({entry.tier})")
+        parts.append(f"from step {entry.restored.step} ({str(entry.tier).lower()})")
     elif entry.restored is not None:
-        parts.append(f"restored {entry.restored.step} ({entry.tier})")
+        parts.append(f"restored {entry.restored.step} ({str(entry.tier).lower()})")
         if entry.resume is not None:
             parts.append(entry.resume.outcome.lower())
     elif not job.capabilities.has_managed_loop and entry.stages.restore is not None:

@@ -290,7 +290,7 @@ def _list_checkpoints(job: JobSummary, now: datetime) -> _Rows:
     """Yield what the job has saved, and what a crash, a restart or a stop would do."""
     newest, checkpoints = job.last_checkpoint, []
     if newest and newest.tier is not Tier.STORE:
-        checkpoints.append(_format_checkpoint(newest, newest.tier, now))
+        checkpoints.append(_format_checkpoint(newest, newest.tier.lower(), now))
     if job.last_committed:
         checkpoints.append(_format_checkpoint(job.last_committed, "store", now))
     if checkpoints:

@@ -216,9 +216,9 @@ def describe_memory(job: Json) -> str | None:
     if detail := find_model_size_error(resolved, spec.min_world_size):
         raise ClientError(detail)
     estimate = estimate_memory(resolved, spec.min_world_size, cpu=spec.accelerator is Accelerator.CPU)
-    if "auto" not in (resolved.micro_batch_size, resolved.sequence_length):
+    if "Auto" not in (resolved.micro_batch_size, resolved.sequence_length):
         return f"about {estimate}"
-    return f"at least {estimate}; settings that are auto will grow to use the available memory"
+    return f"at least {estimate}; settings that are Auto will grow to use the available memory"
 
 
 def list_deepspeed_notes(job: Json) -> tuple[str, ...]:
@@ -286,8 +286,8 @@ def _suggest_remedy(problem: Mapping[str, Any]) -> str | None:
             return f'it must be a string; write "{value}"'
         case "string_pattern_mismatch" if problem["ctx"]["pattern"] == QUANTITY:
             return "write a quantity, for example 500G or 500Gi"
-    if value == "auto":  # This is common in configs for the Hugging Face Trainer, which fills it in.
-        return "auto is not supported for this field; write a number, or remove it"
+    if value in ("auto", "Auto"):  # This is common in configs for the Hugging Face Trainer, which fills it in.
+        return f"{value} is not supported for this field; write a number, or remove it"
     return None
 
 

@@ -60,7 +60,7 @@ VENDORS: dict[str, Vendor] = {
 TRANSPORT_BACKENDS = ("nccl", "gloo")
 """These backends use RDMA only through libibverbs, so the agent can check it. Others may use a NIC on the
 accelerator."""
-CUSTOM = "custom"
+CUSTOM = "Custom"
 """The value of `spec.accelerator` for jobs that define their own vendor settings."""
 
 

@@ -102,7 +102,7 @@ class Job:
         return select_checkpoint(status, reports, len(self.slots), has_store=self.s3 is not None)
 
     async def start_attempt(
-        self, attempt: int, restore: CheckpointId | None, tiers: Sequence[str] = ("memory", "memory")
+        self, attempt: int, restore: CheckpointId | None, tiers: Sequence[str] = ("Memory", "Memory")
     ) -> None:
         """Start the ranks and wait until they log their starting step. A rank fails if it receives the wrong shard."""
         parent = self.lineage[-1].attempt if self.lineage else None

@@ -107,7 +107,7 @@ async def test_shards_without_a_manifest_are_not_restored(
     job.set_target_steps(2, 2)
     choice = await job.quiesce(2)
     assert choice.checkpoint == CheckpointId(2, 1), choice
-    await job.start_attempt(2, choice.checkpoint, tiers=("store", "store"))
+    await job.start_attempt(2, choice.checkpoint, tiers=("Store", "Store"))
     job.set_target_steps(4, 4)
     await eventually("step 4 is committed again", lambda: "manifests/4.a2.json" in s3.objects())
     assert "manifests/4.a1.json" not in s3.objects()
@@ -140,7 +140,7 @@ async def test_a_spare_takes_the_slot_of_a_lost_pod(
     choice = await job.quiesce(2)
     await agent_server.send_directive(7, spare_directive)  # a delayed directive from before the promotion
     assert choice.checkpoint == CheckpointId(2, 1), choice
-    await job.start_attempt(2, choice.checkpoint, tiers=("store", "store"))
+    await job.start_attempt(2, choice.checkpoint, tiers=("Store", "Store"))
     await spare.wait_for_log("this pod is a spare and is waiting for a slot\n")
     await spare.wait_for_log("slot 0 of 2\n")
 

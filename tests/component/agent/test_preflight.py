@@ -17,7 +17,7 @@ SLOW_MEGABITS = 20
 
 
 async def test_auto_selects_the_fast_link_and_measures_again_only_after_losing_it(tmp_path: Path) -> None:
-    async with start_networked_job(tmp_path, 2, "auto", {0: SLOW_MEGABITS}) as job:
+    async with start_networked_job(tmp_path, 2, "Auto", {0: SLOW_MEGABITS}) as job:
         result = (await job.reconcile_until("the ranks start", lambda status: status.ranks_started)).preflight
         assert result is not None and result.benchmark is not None, result
         assert result.interface == "net1"

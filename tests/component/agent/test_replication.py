@@ -84,7 +84,7 @@ async def test_lost_pod_restores_a_newer_step_from_its_peer_than_from_s3(
     assert choice.message == "Resuming from step 8 (from memory, using peer replicas for pod 1)."
     reports = {slot: await job.wait_for_report(slot, "a report", lambda _: True) for slot in SLOTS}
     tiers = [select_tier(choice.checkpoint, slot, reports, len(SLOTS)) for slot in SLOTS]
-    assert tiers == ["memory", "peer"]
+    assert tiers == ["Memory", "Peer"]
     await job.start_attempt(2, choice.checkpoint, tiers)
     await job.agents[1].wait_for_log("fetched checkpoint 8.a1 from the peer's memory")
     await eventually("the replacement uploads the lost pod's shard", lambda: "manifests/8.a1.json" in s3.objects())
@@ -114,7 +114,7 @@ async def test_slots_restore_from_memory_s3_and_peer(
     assert choice.checkpoint == CheckpointId(4, 1)
     reports = {slot: await job.wait_for_report(slot, "a report", lambda _: True) for slot in job.slots}
     tiers = [select_tier(choice.checkpoint, slot, reports, len(job.slots)) for slot in job.slots]
-    assert tiers == ["memory", "store", "peer"]
+    assert tiers == ["Memory", "Store", "Peer"]
     await job.start_attempt(2, choice.checkpoint, tiers)
     for agent in job.agents[1:]:
         await agent.wait_for_log("fetched checkpoint 4.a1 from ")

@@ -25,7 +25,7 @@ async def train_to_the_end(
     await job.quiesce(attempt)
     ready = await job.wait_for_report(0, "a rendezvous", lambda report: report.rendezvous)
     job.lineage += (attempt_link(attempt, attempt - 1 or None, restore),)
-    directive = start_directive(attempt, ready.rendezvous, 0, restore, "store", job.lineage)
+    directive = start_directive(attempt, ready.rendezvous, 0, restore, "Store", job.lineage)
     await job.agent_server.send_directive(agent.incarnation, directive)
     report = await job.wait_for_report(
         0, "the ranks exit", lambda r: r.attempt == attempt and (r.failure or has_exited(r))

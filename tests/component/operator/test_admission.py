@@ -73,6 +73,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
         job(nodes=-1),
         "spec.nodes: Invalid value: -1: spec.nodes in body should be greater than or equal to 1",
     ),
+    "auto would be the name of an interface": (job(network={"interface": "auto"}), "interface must be Auto"),
     "nodes missing": (job(nodes=None), "spec.nodes: Required value"),
     "too many ranks": (job(ranksPerNode=65), "ranksPerNode in body should be less than or equal to 64"),
     "command and training": (
@@ -362,7 +363,7 @@ FULL = job(
     podTemplate={"metadata": {"labels": {"team": "a"}}},
 )
 
-CHECKPOINTS = {"lastCommitted": {"step": 1, "attempt": 1, "tier": "store", "at": "2026-01-01T00:00:00Z"}}
+CHECKPOINTS = {"lastCommitted": {"step": 1, "attempt": 1, "tier": "Store", "at": "2026-01-01T00:00:00Z"}}
 RUN_FIELDS = {
     "nodes": 3,
     "ranksPerNode": 2,

@@ -39,7 +39,7 @@ class Training:
 
     async def train_until(self, step: int) -> None:
         (self.control / "until").write_text(str(step))
-        await self.wait_for("lastCheckpoint", step, "automatic")
+        await self.wait_for("lastCheckpoint", step, "Automatic")
 
     async def wait_for_replicas(self, step: int) -> None:
         def has_replica(pod: Path) -> bool:
@@ -96,7 +96,7 @@ async def train(
         training = Training(job, pods, s3, directory)
         await training.train_until(6)
         if has_store:
-            await training.wait_for("lastCommitted", 4, "store")
+            await training.wait_for("lastCommitted", 4, "Store")
         yield training
     finally:
         task.cancel()
@@ -117,11 +117,11 @@ async def test_crash_and_lost_pod_lose_no_saved_step(operator: OperatorProcess, 
         await training.wait_for_replicas(9)
         training.pods.lose("tiny-0-0")
         await training.wait_for_resume(3, "an automatic save of step 9 with ['checkpoint-4']")
-        assert training.list_failures("tier") == ["automatic", "peer"]
+        assert training.list_failures("tier") == ["Automatic", "Peer"]
         assert training.s3.objects(f"run/{job.namespace}/{job.name}/manifests") == ["4.a1.json"]
 
         (tmp_path / "until").write_text("20")
-        await training.wait_for("lastCommitted", 21, "store")
+        await training.wait_for("lastCommitted", 21, "Store")
         assert training.find("own-*/20.a3")
         (tmp_path / "finish").touch()
         await eventually("the saves are freed after the loop", lambda: not training.find("*/*.a3"))
@@ -160,7 +160,7 @@ async def test_automatic_save_outlives_its_pods_and_a_store_outage(
     async with train(operator, job, tmp_path, nodes=2) as training:
         # The script's own save of a step that already has an automatic one gets the next number.
         (tmp_path / "until").write_text("20")
-        await training.wait_for("lastCommitted", 21, "store")
+        await training.wait_for("lastCommitted", 21, "Store")
         await training.train_until(23)
 
         # The ranks cannot save for the suspension, so the last automatic save is uploaded.
@@ -170,7 +170,7 @@ async def test_automatic_save_outlives_its_pods_and_a_store_outage(
         await job.wait_for_status("the loss is noticed", attempt=2)
         job.kubectl("patch", "dsj", job.name, "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
         await job.wait_for_status("the job is suspended", state="Suspended")
-        assert training.get_checkpoint("lastCommitted") == (23, "store")
+        assert training.get_checkpoint("lastCommitted") == (23, "Store")
         training.pods.has_capacity = True
         job.kubectl("patch", "dsj", job.name, "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": false}}}')
         await training.wait_for_resume(3, "an automatic save of step 23 with ['checkpoint-20']")
@@ -237,4 +237,4 @@ async def test_drain_hands_the_last_step_to_a_peer_and_uploads_it_too(
             await training.train_until(step - 1)
             job.kubectl("delete", "pod", name, "--wait=false")
             await training.wait_for_resume(attempt, f"an automatic save of step {step}")
-            await training.wait_for("lastCommitted", step, "store")
+            await training.wait_for("lastCommitted", step, "Store")

@@ -68,7 +68,7 @@ async def test_replacement_takes_over_the_final_snapshot_and_its_upload(
         pods.has_capacity = False
         job.kubectl("delete", "pod", "tiny-0-0", "--wait=false")
         status = await job.wait_for_status("training resumes without S3", state="Running", attempt=2)
-        assert (status["checkpoints"]["restored"], status["failureHistory"][-1]["tier"]) == (FINAL, "memory")
+        assert (status["checkpoints"]["restored"], status["failureHistory"][-1]["tier"]) == (FINAL, "Memory")
         await pods.agents["tiny-spare-2"].wait_for_log("rank 0 starts at step 13 of attempt 2")
         pods.lose("tiny-0-0")
         s3.start()

@@ -82,7 +82,7 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
         pods.start()
         status = await job.wait_for_status("training resumes", state="Running", attempt=2)
         assert status["checkpoints"]["restored"] == {"step": saved.step, "attempt": saved.attempt}
-        assert status["failureHistory"][-1]["tier"] == "peer"
+        assert status["failureHistory"][-1]["tier"] == "Peer"
         (start,) = await eventually("the ranks have restored", lambda: records("start", attempt=2, rank=0))
         written = [int(record["parameters_digest"], 16) for record in records("checkpoint", attempt=1, step=saved.step)]
         assert len(written) == 2 and start["parameters_digest"] == f"{sum(written) % 2**64:016x}"

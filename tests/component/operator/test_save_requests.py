@@ -87,13 +87,13 @@ async def test_unmodified_trainer_saves_automatically_and_on_request(
     job.apply(nodes=1, command=command, checkpoint=store)
 
     def has_automatic_save() -> bool:
-        return bool(job.status().get("checkpoints", {}).get("lastCheckpoint", {}).get("tier") == "automatic")
+        return bool(job.status().get("checkpoints", {}).get("lastCheckpoint", {}).get("tier") == "Automatic")
 
     await eventually("an automatic save", has_automatic_save, pause=0.2)
     os.kill(pods.agents["tiny-0-0"].ranks()[0], signal.SIGKILL)
     await wait_for_resume(job, 2, "Verified")
     (failure,) = job.status()["failureHistory"]
-    assert failure["tier"] == "automatic" and failure["restored"]["step"] > 0
+    assert failure["tier"] == "Automatic" and failure["restored"]["step"] > 0
 
     plugin = bind_command(sys.executable, job.api.kubeconfig)
     await asyncio.to_thread(plugin, "-m", "ciuic_cli", "checkpoints", "save", job.name, "-n", job.namespace)

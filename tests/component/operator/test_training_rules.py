@@ -110,18 +110,18 @@ LLAMA = {
             "training.rankWeights requires a microBatchSize above 1",
         ),
         (
-            {"microBatchSize": "auto", "accumulation": {"steps": 8}, "rankWeights": {"values": [1, 2]}},
+            {"microBatchSize": "Auto", "accumulation": {"steps": 8}, "rankWeights": {"values": [1, 2]}},
             "training.rankWeights requires a microBatchSize above 1",
         ),
         ({"eval": {"everyEpochs": 0}}, "must not be 0; use at least 0.001"),
         ({"sequenceLength": 4}, "training.sequenceLength in body should be greater than or equal to 8"),
-        ({"sequenceLength": "long"}, "training.sequenceLength must be a number without quotes, or auto"),
-        ({"microBatchSize": "auto"}, "requires accumulation.steps above 1; set it to the number of samples"),
-        ({"microBatchSize": "all"}, "training.microBatchSize must be a number without quotes, or auto"),
+        ({"sequenceLength": "long"}, "training.sequenceLength must be a number without quotes, or Auto"),
+        ({"microBatchSize": "Auto"}, "requires accumulation.steps above 1; set it to the number of samples"),
+        ({"microBatchSize": "all"}, "training.microBatchSize must be a number without quotes, or Auto"),
         ({"microBatchSize": 0}, "training.microBatchSize in body should be greater than or equal to 1"),
         (
-            {"microBatchSize": "auto", "accumulation": {"steps": 8, "mode": "ByStep"}},
-            "training.microBatchSize auto requires a fixed number of samples per step",
+            {"microBatchSize": "Auto", "accumulation": {"steps": 8, "mode": "ByStep"}},
+            "training.microBatchSize Auto requires a fixed number of samples per step",
         ),
         ({"lora": {}}, "training.lora and training.freeze need a model to start from"),
         ({"export": {"path": "/x", "format": "Adapter"}}, "training.export.format has no effect without training.lora"),
@@ -148,7 +148,7 @@ def test_invalid_training_is_rejected_with_a_message(api: ApiServer, training: J
 
 def test_quoted_number_is_not_taken_for_auto(api: ApiServer) -> None:
     error = applied(api, {"microBatchSize": "4"}).error
-    assert "without quotes" in error and "auto requires" not in error
+    assert "without quotes" in error and "Auto requires" not in error
 
 
 def test_invalid_size_is_rejected_with_an_example(api: ApiServer) -> None:
@@ -194,15 +194,15 @@ CUSTOM = {"device": "xpu", "backend": "xccl", "resource": "example.com/npu"}
     ("fields", "message"),
     [
         (
-            {"accelerator": "custom"},
-            "customAccelerator and accelerator: custom must be used together; set both or neither",
+            {"accelerator": "Custom"},
+            "customAccelerator and accelerator: Custom must be used together; set both or neither",
         ),
-        ({"customAccelerator": CUSTOM}, "customAccelerator and accelerator: custom must be used together"),
+        ({"customAccelerator": CUSTOM}, "customAccelerator and accelerator: Custom must be used together"),
         (
-            {"accelerator": "custom", "customAccelerator": CUSTOM | {"resource": "npu"}},
+            {"accelerator": "Custom", "customAccelerator": CUSTOM | {"resource": "npu"}},
             "customAccelerator.resource must be an extended resource",
         ),
-        ({"accelerator": "custom", "customAccelerator": CUSTOM}, ""),
+        ({"accelerator": "Custom", "customAccelerator": CUSTOM}, ""),
     ],
 )
 def test_custom_accelerator_requires_a_valid_definition(api: ApiServer, fields: Json, message: str) -> None:
@@ -228,7 +228,7 @@ def test_custom_accelerator_requires_a_valid_definition(api: ApiServer, fields: 
         {"deepspeed": AUTO_STAGE_2},
         {"deepspeed": AUTO_STAGE_3},
         {"learningRate": {"schedule": "MultiStep", "multiStep": {}}},
-        {"microBatchSize": "auto", "accumulation": {"steps": 16}, "sequenceLength": "auto"},
+        {"microBatchSize": "Auto", "accumulation": {"steps": 16}, "sequenceLength": "Auto"},
         {"deepspeed": {"zero_optimization": {"stage": 1}}},
         {
             "accumulation": {

@@ -21,7 +21,7 @@ EVERY = 3
 SAMPLES = 12
 """The global batch size is the same for every world size, so losses differ only by summation order."""
 THREE_RANK_OVERRIDES = {
-    "microBatchSize": "auto",
+    "microBatchSize": "Auto",
     "deepspeed": {"zero_optimization": {"stage": 1, "overlap_comm": True}},
 }
 """The three-rank job uses these settings, because ZeRO stage and micro-batch size must not affect losses or

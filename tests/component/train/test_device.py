@@ -82,12 +82,12 @@ def choose_for_device(kind: str, capability: tuple[int, int], precision: str) ->
         pytest.param(
             "cuda",
             (7, 0),
-            "auto",
+            "Auto",
             "float16",
             "Using fp16 with loss scaling instead of bf16, which is slow on cuda:0",
             id="Volta",
         ),
-        pytest.param("cuda", (8, 6), "auto", "bfloat16", "", id="Ampere"),
+        pytest.param("cuda", (8, 6), "Auto", "bfloat16", "", id="Ampere"),
         pytest.param(
             "cuda", (8, 6), "fp8", "bfloat16", "Using bf16 instead of fp8, which cuda:0 does not support", id="no fp8"
         ),
@@ -95,7 +95,7 @@ def choose_for_device(kind: str, capability: tuple[int, int], precision: str) ->
         pytest.param("cuda", (9, 0), "fp8", "bfloat16, fp8", "", id="Hopper"),
         pytest.param("xpu", (12, 0), "fp8", "bfloat16", "Using bf16 instead of fp8", id="another vendor"),
         pytest.param("cpu", (9, 0), "fp8", "bfloat16", "Using bf16 instead of fp8", id="a CPU"),
-        pytest.param("cpu", (9, 0), "auto", "float32", "", id="auto on a CPU"),
+        pytest.param("cpu", (9, 0), "Auto", "float32", "", id="Auto on a CPU"),
     ],
 )
 def test_precision_depends_on_device_capability(

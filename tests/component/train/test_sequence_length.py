@@ -1,4 +1,4 @@
-"""Tests that `sequenceLength: auto` fits the rank with the least memory and stays fixed after a restart."""
+"""Tests that `sequenceLength: Auto` fits the rank with the least memory and stays fixed after a restart."""
 
 import os
 from functools import partial
@@ -29,7 +29,7 @@ def test_auto_sequence_length_is_kept_after_a_restart(context: ForkServerContext
     training = {
         "steps": 4,
         "data": {"path": str(data)},
-        "sequenceLength": "auto",
+        "sequenceLength": "Auto",
         "microBatchSize": 1,
         "eval": {"everySteps": 0},
     }

@@ -158,7 +158,7 @@ class SampleCluster(Cluster):
         failures = [
             {"attempt": index + 1, "reason": reason, "at": stamp(at), "rank": rank, "slot": 64, "node": "gpu-064"}
             | {"step": round(share * step), "lostSteps": 4, "restored": {"step": round(share * step) - 4, "attempt": 1}}
-            | {"stages": STAGES, "recoveredSeconds": 190, "tier": "memory"}
+            | {"stages": STAGES, "recoveredSeconds": 190, "tier": "Memory"}
             for index, (share, at, reason, rank) in enumerate(
                 zip(shares, failure_times, ("NodeLost", "RankKilled", "Hang"), (None, 515, SUSPECT), strict=False)
             )
@@ -198,7 +198,7 @@ class SampleCluster(Cluster):
                 **training,
             },
             "checkpoints": {
-                "lastCommitted": {"step": step // 100 * 100, "attempt": 1, "tier": "store", "at": stamp(end - 380)}
+                "lastCommitted": {"step": step // 100 * 100, "attempt": 1, "tier": "Store", "at": stamp(end - 380)}
             },
             "restarts": {"total": len(failures)},
             "failureHistory": failures,

@@ -36,7 +36,7 @@ def start_directive(
     rendezvous: str | None,
     slot: int = 0,
     restore: CheckpointId | None = None,
-    tier: str = "memory",
+    tier: str = "Memory",
     lineage: tuple[Attempt, ...] | None = None,
     **fields: Any,
 ) -> Directive:

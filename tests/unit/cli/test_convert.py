@@ -51,7 +51,7 @@ def test_typical_job_converts_without_notes() -> None:
         (manifest(None, replica(2), elasticPolicy={"nProcPerNode": 3}), 3, "cpu"),
         (manifest(replica(command=["torchrun", "--nproc-per-node", "2", "a.py"]), nprocPerNode="4"), 2, "cpu"),
         (manifest(replica(env=[{"name": "PET_NPROC_PER_NODE", "value": "5"}])), 5, "cpu"),
-        (manifest(replica(resources={"limits": {"rdma/ib": 1, "amd.com/gpu": 4}})), 4, "custom"),
+        (manifest(replica(resources={"limits": {"rdma/ib": 1, "amd.com/gpu": 4}})), 4, "Custom"),
     ],
 )
 def test_ranks_and_accelerator_are_inferred(source: Json, ranks: int, accelerator: str) -> None:

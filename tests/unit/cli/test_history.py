@@ -24,7 +24,7 @@ RECOVERED = {
     "node": "node1",
     "attempt": 1,
     "restored": {"step": 55, "attempt": 1},
-    "tier": "memory",
+    "tier": "Memory",
     "lostSteps": 1,
     "stages": STAGES,
     "recoveredSeconds": 7,
@@ -80,7 +80,7 @@ def test_history_shows_failures_stages_and_totals() -> None:
 @pytest.mark.parametrize(
     ("entry", "status", "recovery"),
     [
-        (RECOVERED | {"restored": None, "tier": "none"}, {}, "from step 0"),
+        (RECOVERED | {"restored": None, "tier": "None"}, {}, "from step 0"),
         (RECOVERED | {"recoveredSeconds": None, "attempt": 2}, {}, "from step 55 (memory), in progress"),
         (RECOVERED | {"recoveredSeconds": None, "attempt": 1}, {}, "from step 55 (memory), interrupted"),
         (

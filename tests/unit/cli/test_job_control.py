@@ -40,7 +40,7 @@ def test_exec_passes_the_command_to_the_pod_of_the_rank(monkeypatch: pytest.Monk
             {
                 "state": "Suspended",
                 "step": 1200,
-                "lastCommitted": {"step": 1000, "attempt": 1, "tier": "store", "at": "2020-01-01T00:00:00Z"},
+                "lastCommitted": {"step": 1000, "attempt": 1, "tier": "Store", "at": "2020-01-01T00:00:00Z"},
             },
             "Stopped tiny at step 1,200. Its newest known checkpoint in the store is from step 1,000.\nTo continue:",
         ),

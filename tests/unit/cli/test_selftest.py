@@ -50,7 +50,7 @@ class FakeCluster:
         self.attempt += not suspended
 
     def get_job(self, name: str) -> Json:
-        checkpoint = {"step": 20, "attempt": self.attempt, "tier": "store", "at": ""}
+        checkpoint = {"step": 20, "attempt": self.attempt, "tier": "Store", "at": ""}
         status = {
             "state": self.state,
             "attempt": self.attempt,
@@ -93,7 +93,7 @@ class FakeCluster:
         ({"preflight": {}}, ["bandwidth"]),
         ({"progress": {"step": 20, "loss": "nan"}}, ["train"]),
         ({"transport": "Socket"}, ["transport"]),
-        ({"checkpoints": {"lastCheckpoint": {"step": 20, "attempt": 1, "tier": "store", "at": ""}}}, ["kill"]),
+        ({"checkpoints": {"lastCheckpoint": {"step": 20, "attempt": 1, "tier": "Store", "at": ""}}}, ["kill"]),
         ({"failureHistory": [{"reason": "RankKilled", "rank": 1, "cause": ""}]}, ["hang"]),
         ({"state": "Running"}, ["resume"]),
     ],

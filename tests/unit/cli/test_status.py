@@ -115,7 +115,7 @@ def test_overhead_of_automatic_saves_is_shown_as_a_share_of_the_attempt() -> Non
 @pytest.mark.parametrize(("saved_in", "duration"), [(2, " (52 s)"), (1, ""), (None, "")])
 def test_time_at_risk_never_includes_a_restart(saved_in: int | None, duration: str) -> None:
     body = load_recording("running")["job"]
-    saved = {"at": (NOW - timedelta(seconds=52)).isoformat(), "attempt": saved_in, "step": 20, "tier": "automatic"}
+    saved = {"at": (NOW - timedelta(seconds=52)).isoformat(), "attempt": saved_in, "step": 20, "tier": "Automatic"}
     body["status"] |= {"attempt": 2, "checkpoints": {"unsavedSteps": 6, "lastCheckpoint": saved if saved_in else None}}
     assert f"at risk      a crash now would lose 6 steps{duration}" in render(summarize_job(body, [])).splitlines()
 

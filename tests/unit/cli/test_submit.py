@@ -63,11 +63,11 @@ def test_yaml_values_are_parsed_like_kubectl(written: str, value: object) -> Non
 
 
 def test_memory_estimate_with_auto_is_a_lower_bound() -> None:
-    message = describe_memory(make_job(training={"steps": 1, "microBatchSize": "auto"}))
+    message = describe_memory(make_job(training={"steps": 1, "microBatchSize": "Auto"}))
     assert (
         message is not None
         and message.startswith("at least ")
-        and message.endswith("; settings that are auto will grow to use the available memory")
+        and message.endswith("; settings that are Auto will grow to use the available memory")
     )
 
 
@@ -137,7 +137,7 @@ def test_secrets_are_separated_from_jobs() -> None:
         (to_yaml(make_job(training={})), "f: training needs exactly one of steps and epochs"),
         (
             to_yaml(make_job(training={"steps": 1, "microBatchSize": "all"})),
-            "f: spec.training.microBatchSize is 'all': write a number, or auto",
+            "f: spec.training.microBatchSize is 'all': write a number, or Auto",
         ),
         (
             to_yaml({**JOB, "metadata": {"name": "tiny", "labels": {"ciuic.io/watchdog": True}}}),

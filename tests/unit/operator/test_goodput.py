@@ -86,11 +86,11 @@ class Job:
         attempt: int,
         step: int,
         source: int = 1,
-        tier: str = "memory",
+        tier: str = "Memory",
         pods: tuple[Pod, ...] = PODS,
     ) -> Plan:
-        snapshots = (checkpoint(step, source),) if tier == "memory" else ()
-        run = run_state(attempt, manifests=() if tier == "memory" else (checkpoint(step, source),))
+        snapshots = (checkpoint(step, source),) if tier == "Memory" else ()
+        run = run_state(attempt, manifests=() if tier == "Memory" else (checkpoint(step, source),))
         return self.at(
             seconds,
             quiesced_report(0, attempt, run=run, local_checkpoints=snapshots),
@@ -138,7 +138,7 @@ def test_restore_from_memory_records_lost_steps_and_stages() -> None:
     plan = scenario.at(104, quiesced_report(0, 2), report(1, 2, AgentState.KILLING))
     assert scenario.entry().stages == Stages(detect=2000, decide=0)
     plan = scenario.start_ranks(105, 2, 7)
-    assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.lost_steps) == (2, "memory", 2)
+    assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.lost_steps) == (2, "Memory", 2)
     assert scenario.status.ettr == "0.571"  # 60 of 105 s: steps 8 and 9 took 20
     plan = scenario.at(106, report(0, 2, AgentState.RESTORING), report(1, 2, AgentState.RESTORING))
     assert not plan.urgent
@@ -166,9 +166,9 @@ def test_failure_of_a_script_records_the_restored_checkpoint() -> None:
     scenario = make_trained_job()
     scenario.spec = {"command": ("python", "train.py"), "checkpoint": {"path": "s3://bucket/runs"}}
     scenario.fails(101, 9)
-    scenario.start_ranks(102, attempt=2, step=4, tier="store")
+    scenario.start_ranks(102, attempt=2, step=4, tier="Store")
     entry = scenario.entry()
-    assert entry.restored is not None and (entry.restored.step, entry.tier) == (4, "store")
+    assert entry.restored is not None and (entry.restored.step, entry.tier) == (4, "Store")
 
 
 def test_stale_reports_do_not_reduce_lost_steps() -> None:
@@ -194,7 +194,7 @@ def test_a_restore_from_s3_costs_the_steps_since_its_checkpoint() -> None:
     scenario = make_trained_job()
     scenario.fails(100, 9)
     scenario.start_ranks(110, 2, 3, tier=Tier.STORE)
-    assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.lost_steps) == (6, "store", 6)
+    assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.lost_steps) == (6, "Store", 6)
     assert scenario.status.ettr == "0.181"  # steps 2 and 3: 20 of 110 s
     scenario.trains(120, 4, attempt=2)
     scenario.trains(180, 10, attempt=2)
@@ -205,7 +205,7 @@ def test_restart_from_step_0_discards_all_productive_time() -> None:
     scenario = make_trained_job()
     scenario.fails(100, 9)
     scenario.at(110, quiesced_report(0, 2), quiesced_report(1, 2))
-    assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.ettr) == (9, "none", "0.000")
+    assert (scenario.entry().lost_steps, scenario.entry().tier, scenario.status.ettr) == (9, "None", "0.000")
 
 
 def test_work_that_is_lost_twice_is_counted_once_in_time_and_twice_in_steps() -> None:

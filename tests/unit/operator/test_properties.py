@@ -95,7 +95,7 @@ def test_pretrained_model_with_a_partial_config_is_handled() -> None:
 @SETTINGS
 @given(fields=some_fields(SPEC_FIELDS), annotations=ANNOTATIONS, scenario=SCENARIOS)
 def test_any_spec_is_handled(fields: Json, annotations: Json, scenario: str) -> None:
-    assume(fields.get("accelerator") != "custom" or "customAccelerator" in fields)  # A CEL rule requires this.
+    assume(fields.get("accelerator") != "Custom" or "customAccelerator" in fields)  # A CEL rule requires this.
     model = fields.get("training", {}).get("model", {})
     if "config" in model and "pretrained" not in model:  # Another one requires this.
         assume(model["config"].keys() >= set(REQUIRED_CONFIG_FIELDS))

@@ -52,7 +52,7 @@ SITUATIONS: dict[str, tuple[builders.JobStatus, Callable[[int], Report]]] = {
 
 def build_world(situation: str, pods: int, reports: list[Report]) -> World:
     status = SITUATIONS[situation][0].model_copy(update={"next_incarnation": pods})
-    job = builders.job(status, nodes=pods, ranksPerNode=64, network={"interface": "auto"})
+    job = builders.job(status, nodes=pods, ranksPerNode=64, network={"interface": "Auto"})
     return builders.world(job, tuple(map(builders.pod, range(pods))), dict(enumerate(reports)))
 
 

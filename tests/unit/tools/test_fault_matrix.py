@@ -15,7 +15,7 @@ KILLED: dict[str, Any] = {
     "running": 2.4,
     "next_step": 2.5,
     "lost_steps": 0,
-    "tier": "memory",
+    "tier": "Memory",
     "replaced": 0,
     "wrong": 0,
 }

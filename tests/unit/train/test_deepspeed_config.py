@@ -88,7 +88,7 @@ def test_explicit_values_replace_fields_with_a_note() -> None:
         ({"train_batch_size": 64, "gradient_accumulation_steps": 8}, {}, (1, 8)),
         ({"train_batch_size": 64}, {}, (4, 2)),
         ({"train_batch_size": 48}, {}, (6, 1)),
-        ({"train_batch_size": 64, "gradient_accumulation_steps": "auto"}, {"microBatchSize": "auto"}, ("auto", 8)),
+        ({"train_batch_size": 64, "gradient_accumulation_steps": "auto"}, {"microBatchSize": "Auto"}, ("Auto", 8)),
     ],
 )
 def test_batch_sizes_are_derived_from_each_other(config: dict[str, Any], fields: dict[str, Any], expected: Any) -> None:
@@ -100,12 +100,12 @@ def test_batch_sizes_are_derived_from_each_other(config: dict[str, Any], fields:
     ("config", "requested", "expected"),
     [
         ({"bf16": {"enabled": True}}, "fp32", "bf16"),
-        ({"bfloat16": {"enabled": True}}, "auto", "bf16"),
+        ({"bfloat16": {"enabled": True}}, "Auto", "bf16"),
         ({"bf16": {"enabled": True}}, "fp8", "fp8"),
-        ({"fp16": {"enabled": True}}, "auto", "fp16"),
-        ({"fp16": {"enabled": False}, "bf16": {"enabled": "auto"}}, "auto", "auto"),
-        ({"fp16": {"enabled": False}, "bf16": {"enabled": False}}, "auto", "fp32"),
-        (FP8_BLOCK, "auto", "fp8"),
+        ({"fp16": {"enabled": True}}, "Auto", "fp16"),
+        ({"fp16": {"enabled": False}, "bf16": {"enabled": "auto"}}, "Auto", "Auto"),
+        ({"fp16": {"enabled": False}, "bf16": {"enabled": False}}, "Auto", "fp32"),
+        (FP8_BLOCK, "Auto", "fp8"),
     ],
 )
 def test_precision(config: dict[str, Any], requested: str, expected: str) -> None:
@@ -151,7 +151,7 @@ def test_keys_without_effect_are_noted() -> None:
         ({"optimizer": {"type": "Adam", "params": {"adam_w_mode": False}}}, {}, "adam_w_mode is false"),
         ({"scheduler": {"params": {"warmup_num_steps": 5}}}, {}, "scheduler.type is missing"),
         ({"scheduler": {"type": "WarmupLR", "params": {"cos_min_ratio": 0.1}}}, {}, "is not a parameter of WarmupLR"),
-        ({}, {"microBatchSize": "auto"}, "microBatchSize auto requires accumulation.steps above 1"),
+        ({}, {"microBatchSize": "Auto"}, "microBatchSize Auto requires accumulation.steps above 1"),
         ({"train_micro_batch_size_per_gpu": 1}, {"rankWeights": {"mode": "Auto"}}, "requires a microBatchSize above 1"),
         ({}, {"linearPrecision": {"bf16": ["*.o_proj"]}}, "linearPrecision.bf16 requires precision fp8"),
     ],

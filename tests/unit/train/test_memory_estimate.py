@@ -172,7 +172,7 @@ def test_error_suggests_a_shorter_sequence_length() -> None:
 
 @pytest.mark.parametrize(("gibibytes", "batch_size"), [(1, 1), (30, 1), (40, 6), (50, 12), (80, 24)])
 def test_auto_micro_batch_size_fits_the_memory(gibibytes: int, batch_size: int) -> None:
-    requested = training(microBatchSize="auto", accumulation={"steps": 24}, eval={"batches": 3})
+    requested = training(microBatchSize="Auto", accumulation={"steps": 24}, eval={"batches": 3})
     resolved = resolve_auto_sizes(requested, 16, make_budget(gibibytes), longest=10**6)
     assert resolved.micro_batch_size == batch_size
     assert (resolved.accumulation.steps, resolved.eval.batches) == (24 // batch_size, 3 * 24 // batch_size)
@@ -199,7 +199,7 @@ LLAMA |= {"intermediate_size": 11008, "num_attention_heads": 32, "num_key_value_
 def test_auto_sequence_length_is_the_longest_that_fits(
     model: dict[str, Any], longest: int, gibibytes: int, length: int
 ) -> None:
-    requested = training(model=model, sequenceLength="auto", microBatchSize="auto", accumulation={"steps": 8})
+    requested = training(model=model, sequenceLength="Auto", microBatchSize="Auto", accumulation={"steps": 8})
     resolved = resolve_auto_sizes(requested, 16, make_budget(gibibytes), longest)
     assert resolved.sequence_length == length
 
@@ -274,7 +274,7 @@ def test_auto_turns_checkpointing_off_if_memory_allows(
 
 @pytest.mark.parametrize("device", [24, 80, 999])
 def test_auto_checkpointing_does_not_change_the_automatic_sizes(device: int) -> None:
-    sizes = {"microBatchSize": "auto", "sequenceLength": "auto", "accumulation": {"steps": 8}}
+    sizes = {"microBatchSize": "Auto", "sequenceLength": "Auto", "accumulation": {"steps": 8}}
     auto, always = (
         resolve_auto_sizes(training(activationCheckpointing=value, **sizes), 64, make_budget(device), 4096)
         for value in ("Auto", "Always")

@@ -132,7 +132,7 @@ def resolve_new_model(training: Training) -> Training:
     """
     if training.model.config is None:
         return training
-    length = 1 if training.sequence_length == "auto" else training.get_sequence_length()
+    length = 1 if training.sequence_length == "Auto" else training.get_sequence_length()
     with torch.device("meta"):
         built = AutoModelForCausalLM.from_config(build_transformers_config(training.model, length))
     model = training.model.with_counts(sum(weight.numel() for weight in built.parameters()))

@@ -78,13 +78,14 @@ class Network(Schema):
     interface: Annotated[
         str | None,
         checked(
-            "self.matches('^[=^]{0,2}[A-Za-z0-9_.@-]{1,15}(,[A-Za-z0-9_.@-]{1,15})*$') && !self.startsWith('=^')",
-            "network.interface must be auto, or interface names as in NCCL_SOCKET_IFNAME, for example ib0, =eth1,eth2"
-            " or ^docker",
+            "self.matches('^[=^]{0,2}[A-Za-z0-9_.@-]{1,15}(,[A-Za-z0-9_.@-]{1,15})*$') && !self.startsWith('=^')"
+            " && self != 'auto'",
+            "network.interface must be Auto (with a capital A), or interface names as in NCCL_SOCKET_IFNAME, for"
+            " example ib0, =eth1,eth2 or ^docker",
             max_length=255,
         ),
     ] = None
-    """The network interface for collective operations. `auto` measures the interfaces and selects the fastest that
+    """The network interface for collective operations. `Auto` measures the interfaces and selects the fastest that
     connects all pods. Other values use the syntax of NCCL_SOCKET_IFNAME: a list of names or prefixes, with `=` for
     exact names and `^` to exclude. By default, the collective library chooses."""
     rdma: Rdma = Rdma()

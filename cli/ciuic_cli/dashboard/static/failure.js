@@ -46,7 +46,7 @@ function renderEvidence({ job, incident, evidence }) {
 function renderStats({ incident }) {
   const { rank, slot, node, stages, restored_step: restored, tier, resume } = incident;
   const source = rank != null ? `Rank ${rank}` : slot != null ? t("slot", { slot }) : t("unknown");
-  const resumed = restored ?? (tier === "none" ? 0 : null);
+  const resumed = restored ?? (tier === "None" ? 0 : null);
   return h("dl.stats.card",
     stat(t("suspect"), h(rank == null ? "span" : "span.alarm", { id: "suspect" }, source), node && t("onNode", { node })),
     stat(t("when"), dateTime(incident.time), ago(incident.time)),

@@ -102,7 +102,7 @@ def record_failed_checks(world: World) -> World:
 
 
 def get_selected_interface(status: JobStatus) -> Interface | None:
-    """Return the interface of slot 0 that `network.interface: auto` selected, if any."""
+    """Return the interface of slot 0 that `network.interface: Auto` selected, if any."""
     if status.preflight is None or status.preflight.interface is None or not status.preflight.interfaces:
         return None
     selected = status.preflight.interfaces[0]
@@ -378,7 +378,7 @@ def _check_selection(selection: NetworkSelection, previous: PreflightStatus) -> 
 def _list_variables(world: World, leader: Preflight, interface: str | None) -> tuple[RankVariable, ...]:
     variables = {variable.name: variable for variable in leader.variables}
     if interface is not None:
-        reason = "selected by network.interface: auto"
+        reason = "selected by network.interface: Auto"
         for selected in build_interface_variables(world.job.spec.vendor.interface_env, [interface], reason):
             if not variables.get(selected.name, selected).overridden:
                 variables[selected.name] = selected

@@ -1,4 +1,4 @@
-"""Selects the interface for `network.interface: auto`.
+"""Selects the interface for `network.interface: Auto`.
 
 Each pod probes the next slot on every network that all share.
 """

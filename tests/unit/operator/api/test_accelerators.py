@@ -33,7 +33,7 @@ CUSTOM = {
         ("ascend", "huawei.com/Ascend910", "hccl", "npu", "torch_npu", {"HCCL_SOCKET_IFNAME": "=ib0"}),
         ("cambricon", "cambricon.com/mlu", "cncl", "mlu", "torch_mlu", {"CNCL_SOCKET_IFNAME": "ib0"}),
         ("cpu", None, "gloo", "cpu", None, {"NCCL_SOCKET_IFNAME": "=ib0"}),
-        ("custom", "example.com/npu", "xccl", "xpu", "torch_xpu", {"XCCL_SOCKET_IFNAME": "ib0"}),
+        ("Custom", "example.com/npu", "xccl", "xpu", "torch_xpu", {"XCCL_SOCKET_IFNAME": "ib0"}),
     ],
 )
 def test_vendor_settings_reach_pods_and_ranks(
@@ -45,7 +45,7 @@ def test_vendor_settings_reach_pods_and_ranks(
     plugin: str | None,
     interface: dict[str, str],
 ) -> None:
-    custom_fields: dict[str, Any] = {"customAccelerator": CUSTOM} if accelerator == "custom" else {}
+    custom_fields: dict[str, Any] = {"customAccelerator": CUSTOM} if accelerator == "Custom" else {}
     vendor_job = job(accelerator=accelerator, ranksPerNode=8, network={"interface": "ib0"}, **custom_fields)
     pod = build_rank_pod(vendor_job, 0, 0, PLATFORM)
     (container,) = pod["spec"]["containers"]

@@ -100,4 +100,4 @@ def test_local_restore_names_the_checkpoint_directory() -> None:
     reports = {slot: quiesced_report(slot, 2, local_checkpoints=(checkpoint(10),)) for slot in (0, 1)}
     after = planner.plan(world(script, PODS, reports)).status
     assert "from the checkpoint directory" in after.message
-    assert after.last_checkpoint is not None and after.last_checkpoint.tier == "directory"
+    assert after.last_checkpoint is not None and after.last_checkpoint.tier == "Directory"

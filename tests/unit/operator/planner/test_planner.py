@@ -192,5 +192,5 @@ def test_new_job_fails_if_the_checkpoints_of_its_run_were_deleted() -> None:
 def test_peer_that_has_not_reconnected_is_assumed_to_have_a_replica() -> None:
     """Otherwise the slot would search only S3 and report a memory-only snapshot as unrestorable."""
     reports = {0: quiesced_report(0, 2, local_checkpoints=(checkpoint(17),)), 1: quiesced_report(1, 2)}
-    assert [select_tier(checkpoint(17), slot, reports, nodes=3) for slot in (0, 1)] == ["memory", "peer"]
-    assert select_tier(checkpoint(17), 1, reports | {2: quiesced_report(2, 2)}, nodes=3) == "store"
+    assert [select_tier(checkpoint(17), slot, reports, nodes=3) for slot in (0, 1)] == ["Memory", "Peer"]
+    assert select_tier(checkpoint(17), 1, reports | {2: quiesced_report(2, 2)}, nodes=3) == "Store"

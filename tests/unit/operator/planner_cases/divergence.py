@@ -138,13 +138,13 @@ CASES: tuple[Case, ...] = (
         "rollback restores the newest checkpoint before its target",
         after_rollback(16, 12, 8),
         Reason.RESTORING,
-        all_of(restores(12, 1, "memory", "memory"), skips(SKIPPED)),
+        all_of(restores(12, 1, "Memory", "Memory"), skips(SKIPPED)),
     ),
     Case(
         "rollback restores the oldest checkpoint if all are after its target",
         after_rollback(16, 15, manifests=(checkpoint(14),)),
         Reason.RESTORING,
-        all_of(restores(14, 1, "store", "store"), skips(SKIPPED)),
+        all_of(restores(14, 1, "Store", "Store"), skips(SKIPPED)),
     ),
     Case(
         "rollback waits for S3 if it may have a better checkpoint",
@@ -159,7 +159,7 @@ CASES: tuple[Case, ...] = (
             13, persisted=restarting(rollback=PENDING, last_committed=committed(16)), store=StoreState.UNREACHABLE
         ),
         Reason.RESTORING,
-        restores(13, 1, "memory", "memory"),
+        restores(13, 1, "Memory", "Memory"),
     ),
     Case(
         "rollback without checkpoints starts from zero and skips the samples",
@@ -171,13 +171,13 @@ CASES: tuple[Case, ...] = (
         "skipped samples survive a failure before the next checkpoint",
         world(job(FAILED_AFTER_ROLLBACK), PODS, WITHOUT_NEW_CHECKPOINT),
         Reason.RESTORING,
-        all_of(restores(12, 1, "store", "store"), skips(SKIPPED)),
+        all_of(restores(12, 1, "Store", "Store"), skips(SKIPPED)),
     ),
     Case(
         "skips stored in a checkpoint are not repeated in the lineage",
         world(job(FAILED_AFTER_ROLLBACK), PODS, WITH_NEW_CHECKPOINT),
         Reason.RESTORING,
-        all_of(restores(20, 2, "store", "store"), skips()),
+        all_of(restores(20, 2, "Store", "Store"), skips()),
     ),
     Case(
         "skips of two rollbacks accumulate",
@@ -194,6 +194,6 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        all_of(restores(8, 1, "store", "store"), skips(SKIPPED, Skip(start=160, end=300, lr_factor=0.5))),
+        all_of(restores(8, 1, "Store", "Store"), skips(SKIPPED, Skip(start=160, end=300, lr_factor=0.5))),
     ),
 )

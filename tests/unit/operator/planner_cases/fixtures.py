@@ -169,7 +169,7 @@ def restores(step: int, source_attempt: int, *tiers: str) -> Check:
         directives = sorted(plan.directives.values(), key=lambda d: d.slot)
         if plan.status.restored != CheckpointId(step=step, attempt=source_attempt) or not plan.status.ranks_started:
             return False
-        return [d.restore.tier if d.restore else "none" for d in directives] == list(tiers)
+        return [d.restore.tier if d.restore else "None" for d in directives] == list(tiers)
 
     return check
 

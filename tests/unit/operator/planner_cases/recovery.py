@@ -232,7 +232,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        all_of(restores(16, 1, "memory", "memory"), runs(0, 1)),
+        all_of(restores(16, 1, "Memory", "Memory"), runs(0, 1)),
     ),
     Case(
         "one shard in memory, one in S3",
@@ -250,7 +250,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        restores(16, 1, "memory", "store"),
+        restores(16, 1, "Memory", "Store"),
     ),
     Case(
         "snapshots of the same step from different attempts are not mixed",
@@ -272,7 +272,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        restores(15, 2, "memory", "memory"),
+        restores(15, 2, "Memory", "Memory"),
     ),
     Case(
         "an abandoned branch is not used",
@@ -294,7 +294,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        restores(10, 2, "store", "store"),
+        restores(10, 2, "Store", "Store"),
     ),
     Case(
         "a quarantined checkpoint is not used",
@@ -311,7 +311,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        restores(8, 1, "store", "store"),
+        restores(8, 1, "Store", "Store"),
     ),
     Case(
         "a quarantined snapshot is not used",
@@ -324,7 +324,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        restores(16, 1, "memory", "memory"),
+        restores(16, 1, "Memory", "Memory"),
     ),
     Case(
         "a rejected manifest is reported",
@@ -339,7 +339,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        all_of(restores(8, 1, "store", "store"), message_contains("rank-00001 is missing")),
+        all_of(restores(8, 1, "Store", "Store"), message_contains("rank-00001 is missing")),
     ),
     Case(
         "nothing was committed yet",
@@ -406,7 +406,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        restores(12, 1, "memory", "memory"),
+        restores(12, 1, "Memory", "Memory"),
     ),
     Case(
         "S3 down, and it holds a newer one",
@@ -447,7 +447,7 @@ CASES: tuple[Case, ...] = (
         "a new pod restores from a peer replica",
         world(job(restarting(last_committed=committed(10))), PODS, replica_reports(run=RUN_WITH_STEP_10)),
         Reason.RESTORING,
-        all_of(restores(17, 1, "memory", "peer"), message_contains("using peer replicas for pod 1")),
+        all_of(restores(17, 1, "Memory", "Peer"), message_contains("using peer replicas for pod 1")),
     ),
     Case(
         "a corrupt peer replica is skipped",
@@ -457,7 +457,7 @@ CASES: tuple[Case, ...] = (
             replica_reports(run=RUN_WITH_STEP_10),
         ),
         Reason.RESTORING,
-        restores(16, 1, "memory", "peer"),
+        restores(16, 1, "Memory", "Peer"),
     ),
     Case(
         "S3 down, a peer replica is enough",
@@ -467,7 +467,7 @@ CASES: tuple[Case, ...] = (
             replica_reports(run=run_state(2, store=StoreState.UNREACHABLE, owner=None)),
         ),
         Reason.RESTORING,
-        restores(17, 1, "memory", "peer"),
+        restores(17, 1, "Memory", "Peer"),
     ),
     Case(
         "two pods of one slot",

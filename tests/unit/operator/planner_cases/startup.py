@@ -187,7 +187,7 @@ CASES: tuple[Case, ...] = (
             {0: quiesced_report(0, 4, run=run_state(4, manifests=(checkpoint(5000, 3),))), 1: quiesced_report(1, 4)},
         ),
         Reason.RESTORING,
-        restores(5000, 3, "store", "store"),
+        restores(5000, 3, "Store", "Store"),
     ),
     *(
         Case(
@@ -507,7 +507,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        all_of(restores(16, 3, "store", "store"), lambda p: p.status.lineage[-1].run_id == "earlier"),
+        all_of(restores(16, 3, "Store", "Store"), lambda p: p.status.lineage[-1].run_id == "earlier"),
     ),
     Case(
         "a custom script starts without checkpoint storage",
@@ -534,7 +534,7 @@ CASES: tuple[Case, ...] = (
             },
         ),
         Reason.RESTORING,
-        restores(20, 1, "memory", "memory"),
+        restores(20, 1, "Memory", "Memory"),
     ),
     Case(
         "a snapshot leaves the status when all pods are gone",
