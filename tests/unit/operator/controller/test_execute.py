@@ -33,7 +33,7 @@ from ciuic_operator.runtime.errors import (
 )
 from ciuic_operator.runtime.kube import events
 from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
-from tests.component.operator.fake_cluster import Cluster, plan
+from tests.unit.operator.controller.fake_cluster import Cluster, plan
 from tests.support.kube_objects import job_body, pod_body
 
 
