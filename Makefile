@@ -9,10 +9,10 @@ IN_VENV = PATH="$(CURDIR)/.venv/bin:$$PATH"
 help: ## list the targets
 	@awk -F ': .*## ' '/^[a-z-]+: .*## / { printf "%-12s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: ## train a small model, kill a rank and watch the job recover; PODS=0 uses processes, CONTEXT=name your cluster
+demo: ## train a small model, kill a rank and watch the job recover; PODS=1 or CONTEXT=name uses real pods
 	@python3 -m tools.demo
 
-demo-down: ## remove the demo and the local cluster; with CONTEXT=name the demo and the operator
+demo-down: ## remove the local cluster of PODS=1; with CONTEXT=name the demo and the operator
 	@python3 -m tools.demo down
 
 setup: ## create .venv with all dependencies, including PyTorch
@@ -24,11 +24,8 @@ setup: ## create .venv with all dependencies, including PyTorch
 check: .venv ## run lint, type and import checks and the fast tests; needs neither PyTorch nor root
 	@$(IN_VENV) python -m tools.run_tests --check $(ARGS)
 
-test: ## run the default suite, or SUITE=name (SUITE=list shows the names); COVERAGE=1 measures line coverage
-	@python3 -m tools.run_tests --set-up $(if $(SUITE),--suite=$(SUITE))
-ifneq ($(SUITE),list)
-	@$(IN_VENV) python -m tools.run_tests $(if $(SUITE),--suite=$(SUITE)) $(if $(filter 1,$(COVERAGE)),--coverage) $(ARGS)
-endif
+test: ## run the quick suite, or SUITE=name (SUITE=list shows the names); COVERAGE=1 measures line coverage
+	@python3 -m tools.run_tests --set-up $(if $(SUITE),--suite=$(SUITE)) $(if $(filter 1,$(COVERAGE)),--coverage) $(ARGS)
 
 bench: $(if $(NAME),setup,.venv) ## run the benchmark NAME=name and update its page in docs/; without NAME, list the benchmarks
 	@$(IN_VENV) python -m benchmarks $(NAME) $(ARGS)

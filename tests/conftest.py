@@ -4,6 +4,7 @@ import gc
 import os
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 pytest.register_assert_rewrite("tests.component", "tests.e2e", "tests.unit")  # Their shared modules have assertions.
 
@@ -14,6 +15,10 @@ pytest_plugins = [
 ]
 
 YOUNG_GENERATION_OBJECTS = 20_000
+
+# These two checks measure wall time, so they fail on a busy host.
+settings.register_profile("busy-host", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("busy-host")
 
 # pytest imports readline, which exports a width that the workers inherit. The plugin would wrap its output at that
 # width.

@@ -1,13 +1,40 @@
 """The test suites, which `make test SUITE=name` runs. Tests are grouped by what they need.
 
 A test joins suites with `@pytest.mark.suite("name", ...)`. The mark closest to the test wins, so a function can leave
-the suite of its module. A test without a mark is in the default suite.
+the suite of its module. A test without a mark is in the quick suite if that suite's paths include it, and otherwise in
+the slow suite. A new test that starts a server, an agent or a rank therefore joins `make test` only through `STORIES`.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-DEFAULT = "default"
+QUICK = "quick"
+SLOW = "slow"
+STORIES = tuple(
+    f"tests/component/operator/test_stories.py::test_{name}"
+    for name in (
+        "kill",
+        "hang",
+        "lost_pod",
+        "drain",
+        "damaged_save",
+        "operator_restart",
+        "zero3_resume",
+        "trainer_resume",
+    )
+)
+"""Only these tests of the quick suite may start a server, an agent or a rank."""
+QUICK_COMPONENT_MODULES = (
+    "tests/component/agent/test_store_conformance.py",
+    "tests/component/operator/test_certificates.py",
+    "tests/component/train/test_chat_encoding.py",
+    "tests/component/train/test_export.py",
+    "tests/component/train/test_mfu.py",
+    "tests/component/train/test_moe_balance.py",
+    "tests/component/train/test_pretrained.py",
+    "tests/component/train/test_transformers_config.py",
+)
+"""The tests without a mark in these modules start no process, but share fixtures with tests that do."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -15,7 +42,7 @@ class Suite:
     description: str
     needs: str
     paths: tuple[str, ...]
-    """The suite's tests are below these paths. Other modules are not even imported."""
+    """The suite's tests are below these paths or have these IDs. Other modules are not even imported."""
     needs_root: bool = False
     """Whether the suite refuses to start on a host that cannot run pods. Other suites skip single tests."""
     uses_cluster: bool = False
@@ -32,17 +59,24 @@ class Suite:
 BUILD_TIMEOUT_SECONDS = 3600
 
 SUITES = {
-    DEFAULT: Suite(
-        description="Static checks, unit, simulation and component tests, and the main promises with real pods",
-        needs="Linux. It skips the tests that need root or g++ if it lacks them",
-        paths=("tests/e2e", "tests/component", "tests/sim", "tests/unit", "tests/contract"),
-        uses_cluster=True,
+    QUICK: Suite(
+        description="Static checks, the tests that start no server, agent or rank, and the stories with real processes",
+        needs="x86-64 Linux, and neither root nor a compiler",
+        paths=(*STORIES, *QUICK_COMPONENT_MODULES, "tests/sim", "tests/unit", "tests/contract"),
         is_parallel=True,
         environment={"GUARD_SECONDS": "300"},  # This limits what a broken wait costs.
     ),
+    SLOW: Suite(
+        description="Component tests with real processes, and the main promises with real pods",
+        needs="Linux. It skips the tests that need root or g++ if it lacks them",
+        paths=("tests/e2e", "tests/component", "tests/unit/agent/test_preflight.py", "tests/unit/tools/test_host.py"),
+        uses_cluster=True,
+        is_parallel=True,
+        environment={"GUARD_SECONDS": "300"},
+    ),
     "components": Suite(
         description="More cases for the operator, the agent and the trainer, elastic jobs and upgrades",
-        needs="the same as the default suite",
+        needs="the same as the slow suite",
         paths=("tests/component",),
         is_parallel=True,
     ),

@@ -1,14 +1,13 @@
 """Run the demo: install the operator, start a training job, kill one rank and show the recovery.
 
-Without CONTEXT, it starts the local cluster, or runs pods as processes if the host allows no containers or PODS=0 is
-set. It installs into an existing cluster only if CONTEXT names it. This module needs no third-party packages, so it can
+By default, pods run as processes, so the demo behaves the same for every user and changes no setting of the host.
+PODS=1 starts the local cluster, and CONTEXT names an existing one. This module needs no third-party packages, so it can
 check the host before anything is installed.
 """
 
 import contextlib
 import json
 import os
-import platform
 import string
 import subprocess
 import sys
@@ -19,10 +18,10 @@ from typing import Any
 
 from tools import host
 from tools.demo_clusters import LOCALCLUSTER, Cluster, LocalCluster, NamedCluster, run
-from tools.localcluster import background, binaries, conda_forge, python_packages
+from tools.localcluster import background, binaries
 from tools.localcluster.layout import Layout
 from tools.localcluster.output import Failure, report
-from tools.python_environment import ensure_conda_environment, ensure_environment
+from tools.python_environment import ensure_cpu_environment, ensure_environment, run_module_in
 
 ROOT = Path(__file__).parent.parent
 NAMESPACE = "deepseekjob-demo"
@@ -231,7 +230,10 @@ def offer_dashboard(cluster: Cluster, plugin: Path) -> None:
 def remove_demo(cluster: Cluster) -> None:
     """Remove the local cluster, or only the job and the operator from a user's cluster."""
     if isinstance(cluster, LocalCluster):
-        run(*LOCALCLUSTER, "down")
+        if Layout.from_environment().run.exists():
+            run(*LOCALCLUSTER, "down")
+        else:
+            print("There is no local cluster to remove. The demo leaves one running only with PODS=1.")
         return
     cluster.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found")
     if cluster.kubectl("get", "crd", "deepseekjobclasses.ciuic.io", "--ignore-not-found", quiet=True):
@@ -260,45 +262,39 @@ def run_demo(cluster: Cluster) -> None:
     offer_dashboard(cluster, plugin)
 
 
-def uses_processes() -> bool:
-    """Return whether pods run as processes. The prebuilt programs for that are pinned only for x86-64 Linux."""
-    is_supported = (sys.platform, platform.machine()) == ("linux", "x86_64")
-    if os.environ.get("PODS") == "0" and not is_supported:
-        raise Failure("PODS=0 needs x86-64 Linux. Name a cluster instead: `make demo CONTEXT=NAME`.")
-    return is_supported and not host.provides(host.Need.PODS)
+def wants_pods() -> bool:
+    """Return whether the user has asked for real pods. Raise Failure if PODS has an unknown or conflicting value."""
+    pods = os.environ.get("PODS", "")
+    has_context = bool(os.environ.get("CONTEXT"))
+    if pods not in ("", "0", "1"):
+        raise Failure(f"PODS is {pods!r}. Set PODS=1 for real pods, or leave it out to run pods as processes.")
+    if pods == "0" and has_context:
+        raise Failure("PODS=0 is set, but CONTEXT names a cluster with real pods. Remove one of them.")
+    return pods == "1" or has_context
 
 
 def start_process_demo() -> None:
     """Install what `tools.process_demo` needs, and replace this process with it."""
-    cause = "PODS=0 is set" if os.environ.get("PODS") == "0" else "This user cannot create containers here"
-    print(f"{cause}, so the demo runs pods as processes, without images or the Helm chart.")
+    if not host.has_prebuilt_programs():
+        raise Failure("Without a cluster, the demo needs x86-64 Linux. Name a cluster: `make demo CONTEXT=NAME`.")
     print_heading("Downloading Kubernetes, an S3 server and PyTorch (on the first run only)")
-    layout = Layout.from_environment()
-
-    def download_servers() -> None:
-        binaries.install_api_server(layout)
-        binaries.install(layout, binaries.MINIO)
-
-    python_packages.install_tool(layout, conda_forge.RATTLER)  # Both downloads need it.
-    with background.prefetch(download_servers):
-        programs = ensure_conda_environment("demo", "demo", with_project=True) / "bin"
-    download_servers()
-    # From here on, all connections are local.
-    environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
-    environment |= {"PATH": f"{programs}:{os.environ['PATH']}", "PYTHONNOUSERSITE": "1"}
-    os.execve(programs / "python", [str(programs / "python"), "-m", "tools.process_demo"], environment)
+    prefix = ensure_cpu_environment("demo")
+    for name in list(os.environ):
+        if name.lower().endswith("_proxy"):  # From here on, all connections are local.
+            del os.environ[name]
+    run_module_in(prefix, "tools.process_demo")
 
 
 def main() -> None:
     try:
         context = os.environ.get("CONTEXT")
-        if not context and os.environ.get("REGISTRY") and sys.argv[1:] != ["down"]:
-            raise Failure("REGISTRY is set, but the local cluster uses none. Name your cluster with CONTEXT=NAME.")
-        if context or not uses_processes():
-            action = remove_demo if sys.argv[1:] == ["down"] else run_demo
-            action(NamedCluster(context) if context else LocalCluster())
-        elif sys.argv[1:] == ["down"]:
-            print("The demo without pods leaves nothing running. To remove a local cluster, run this command as root.")
+        cluster = NamedCluster(context) if context else LocalCluster()
+        if sys.argv[1:] == ["down"]:
+            remove_demo(cluster)
+        elif os.environ.get("REGISTRY") and not context:
+            raise Failure("REGISTRY is set, but only a named cluster uses one. Name your cluster with CONTEXT=NAME.")
+        elif wants_pods():
+            run_demo(cluster)
         else:
             start_process_demo()
     except Failure as error:

@@ -108,7 +108,7 @@ class LocalCluster(Cluster):
         except Failure as failure:
             contexts = ", ".join(list_contexts()) or "none. Create one with `kind create cluster`"
             raise Failure(
-                f"{failure}\nOn x86-64 Linux, `make demo PODS=0` needs no cluster."
+                f"{failure}\nOn x86-64 Linux, `make demo` without PODS=1 needs no cluster."
                 " You can also name a kind, minikube, k3s or Docker Desktop cluster:"
                 " `make demo CONTEXT=NAME`.\nThat needs kubectl, helm, and Docker or nerdctl."
                 f" Your contexts: {contexts}."

@@ -43,8 +43,9 @@ from tools.crd import (
     record_resource_definition,
 )
 from tools.grafana_dashboard import render_dashboard
+from tools.localcluster.binaries import HELM
+from tools.localcluster.layout import Layout
 from tools.pod_schema import render_pod_fields
-from tools.python_environment import cache_directory
 from tools.python_reference import render_python_reference
 from tools.recipes import update_table
 
@@ -168,8 +169,8 @@ def _digest(data: bytes) -> str:
 
 
 def find_helm() -> str | None:
-    """Return the path of the local cluster's Helm, or of the one on PATH."""
-    cached = cache_directory() / "bin/current/helm"
+    """Return the path of the Helm that the demo and the tests install, or of the one on PATH."""
+    cached = Layout.from_environment().store / HELM.key / "helm"
     return str(cached) if cached.exists() else shutil.which("helm")
 
 
@@ -209,7 +210,7 @@ def main() -> None:
     elif write(helm):
         raise SystemExit(
             "The chart has changed, and rendering deploy/install.yaml requires Helm."
-            " Put helm on PATH or install it with `make demo`, then run `make gen` again."
+            " Put helm on PATH or install it with `make test`, then run `make gen` again."
         )
 
 

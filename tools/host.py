@@ -32,6 +32,11 @@ def provides(need: Need) -> bool:
             return shutil.which("g++") is not None or privileges.can_install_packages()
 
 
+def has_prebuilt_programs() -> bool:
+    """Return whether the pinned builds of Kubernetes, MinIO and PyTorch for CPUs run on this host."""
+    return platform.system() == "Linux" and platform.machine() == "x86_64"
+
+
 def may_skip() -> bool:
     """Return whether tests may be skipped for an unmet need. CI forbids that with NO_SKIP=1."""
     return os.environ.get("NO_SKIP") != "1"

@@ -42,6 +42,7 @@ LOCK_FILES = (
     DEV,  # This comes first, because it constrains others.
     LockFile("check", ("agent", "cli", "operator"), ("dev",)),
     LockFile("demo", DEV.extras, python_version="3.13", options=(WITHOUT_TORCH,)),
+    LockFile("test", DEV.extras, DEV.groups, python_version="3.13", options=(WITHOUT_TORCH,)),
     LockFile("agent", ("agent",)),
     LockFile("cli", ("cli",)),
     LockFile("operator", ("operator",)),

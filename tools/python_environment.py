@@ -1,7 +1,7 @@
 """Create Python environments from the lock files in requirements/. `make setup` runs this module.
 
 The development environment is `.venv` in the checkout, with the project installed in editable mode. `make check` starts
-it without PyTorch, and `make setup` or `make test` adds the training libraries. Other environments are kept in the
+it without PyTorch, and `make setup` or a named suite adds the training libraries. Other environments are kept in the
 cache directory. uv links the files of all environments to one copy, so a second checkout needs almost no disk space.
 
 A marker file with the hash of the inputs is written last. An interrupted installation therefore runs again, and a
@@ -17,8 +17,9 @@ import sys
 import tempfile
 import tomllib
 from pathlib import Path
+from typing import NoReturn
 
-from tools.localcluster import binaries, conda_forge, locking, python_packages
+from tools.localcluster import background, binaries, conda_forge, locking, python_packages
 from tools.localcluster.layout import Layout
 from tools.localcluster.output import Failure, print_message, report
 
@@ -89,6 +90,33 @@ def ensure_conda_environment(name: str, requirements: str, *, with_project: bool
                 run_uv("install the project", *install, "--editable=.")
             (prefix / _MARKER).touch()
     return prefix
+
+
+def ensure_cpu_environment(requirements: str) -> Path:
+    """Install all that `make demo` or `make test` needs, without a compiler, and return the Python environment.
+
+    Both commands link their PyTorch to one copy. `requirements` names the lock file with the other packages.
+    """
+    layout = Layout.from_environment()
+
+    def download_servers() -> None:
+        binaries.install_api_server(layout)
+        binaries.install(layout, binaries.MINIO)
+
+    python_packages.install_tool(layout, conda_forge.RATTLER)  # Both downloads need it.
+    with background.prefetch(download_servers):
+        prefix = ensure_conda_environment("demo", requirements, with_project=True)
+    download_servers()
+    return prefix
+
+
+def run_module_in(prefix: Path, module: str, *arguments: str) -> NoReturn:
+    """Replace this process with `python -m MODULE` of an environment, whose programs come first on PATH."""
+    # After `su`, PATH may name directories of another user. A missing program then raises PermissionError.
+    readable = [directory for directory in os.get_exec_path() if os.access(directory, os.X_OK)]
+    environ = os.environ | {"PATH": os.pathsep.join([str(prefix / "bin"), *readable]), "PYTHONNOUSERSITE": "1"}
+    sys.stdout.flush()
+    os.execve(prefix / "bin/python", [str(prefix / "bin/python"), "-m", module, *arguments], environ)
 
 
 def _install_conda_packages(layout: Layout, lock: Path, prefix: Path) -> None:

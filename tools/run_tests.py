@@ -1,5 +1,8 @@
 """Run the static checks and the tests, as `make check` and `make test` do.
 
+The quick suite runs in a cached environment with the demo's CPU build of PyTorch. All others run in `.venv`, which has
+the PyTorch of the trainer image.
+
 The last line of the output always has the numbers of passed and failed tests or checks. Timings, JUnit XML and coverage
 are kept in reports/<suite>/. The local cluster stays up for the next run.
 """
@@ -15,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NoReturn
 
-from tests.suites import ALL, DEFAULT, SUITES, describe_suites
+from tests.suites import ALL, QUICK, SUITES, describe_suites
 from tools import host, python_environment
 from tools.host import Need
 from tools.localcluster import binaries, go_build, preflight
@@ -86,6 +89,10 @@ def check_host(name: str) -> None:
         raise Failure(f"There is no suite {name!r}. Set SUITE to one of these:\n{describe_suites()}")
     if not host.provides(Need.LINUX):
         raise Failure("`make test` needs Linux. Run `make check` on this system.")
+    if name == QUICK:
+        if not host.has_prebuilt_programs():
+            raise Failure("`make test` needs x86-64 Linux. Run `make check` and `make test SUITE=slow` on this system.")
+        return
     names = ALL if name == "all" else (name,)
     impossible = list_impossible_suites(names)
     if name in impossible:
@@ -103,11 +110,17 @@ def check_host(name: str) -> None:
             raise Failure(f"{failure}\nTo skip the tests with real pods, add PODS=0.") from None
 
 
-def set_up(name: str) -> None:
-    """Check the host, and only then install PyTorch. This runs outside `.venv`, with only the standard library."""
+def set_up(name: str) -> Path:
+    """Check the host, then install a suite's packages and return their environment. Exit if that fails.
+
+    This runs with the host's Python and only the standard library.
+    """
     try:
         check_host(name)
+        if name == QUICK:
+            return python_environment.ensure_cpu_environment("test")
         python_environment.ensure_development_environment(needs_torch=True)
+        return python_environment.DEVELOPMENT_ENVIRONMENT
     except Failure as failure:
         report(failure)
         print("0 passed, 1 failed")
@@ -154,7 +167,7 @@ def run_all_suites(options: Sequence[str], *, coverage: bool) -> NoReturn:
         if name in skipped:
             continue
         print(f"Running the suite {name}", flush=True)
-        result = subprocess.run([sys.executable, "-m", "tools.run_tests", f"--suite={name}", *options])
+        result = subprocess.run([sys.executable, "-m", "tools.run_tests", "--set-up", f"--suite={name}", *options])
         if result.returncode not in (0, NO_TESTS_EXIT_CODE):
             failed.append(name)
     if skipped:
@@ -172,11 +185,13 @@ def run_suite(name: str, options: Sequence[str], *, coverage: bool) -> NoReturn:
     os.environ |= {**suite.environment, **os.environ}  # Test support reads some of these before pytest is configured.
     os.environ.setdefault("GOGC", "400")  # The run is CPU-bound, so Go programs trade memory for CPU time.
     os.environ["NO_MKDOCS_2_WARNING"] = "1"
-    with tempfile.TemporaryDirectory() as site:
-        checks = []
-        if name == DEFAULT:
-            checks = [*list_static_checks(), ["mkdocs", "build", "--strict", "--site-dir", site]]
-        prepare(checks, start_cluster if suite.uses_cluster and host.provides(Need.PODS) else install_servers)
+    if name == QUICK:
+        with tempfile.TemporaryDirectory() as site:
+            prepare([*list_static_checks(), ["mkdocs", "build", "--strict", "--site-dir", site]])
+    elif suite.uses_cluster and host.provides(Need.PODS):
+        prepare([], start_cluster)
+    else:
+        prepare([], install_servers)
     mode = ["-q", f"--numprocesses={WORKERS}"] if suite.is_parallel else ["-v", "--capture=tee-sys"]
     arguments = [f"--suite={name}", f"--timeout={suite.timeout_seconds}", *mode, *suite.options, *options, *suite.paths]
     run_pytest(name, arguments, coverage=coverage)
@@ -191,8 +206,8 @@ def main() -> None:
     )
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--check", action="store_true", help="run only what needs no cluster, binaries or root")
-    choice.add_argument("--suite", default=DEFAULT, help="the suite to run")
-    parser.add_argument("--set-up", action="store_true", help="only check the host and install the packages")
+    choice.add_argument("--suite", default=QUICK, help="the suite to run")
+    parser.add_argument("--set-up", action="store_true", help="first check the host and install the packages")
     parser.add_argument("--coverage", action="store_true", help="measure line coverage, which slows the tests")
     arguments, options = parser.parse_known_args()
     os.chdir(ROOT)
@@ -201,7 +216,8 @@ def main() -> None:
     elif arguments.suite == "list":
         print(describe_suites())
     elif arguments.set_up:
-        set_up(arguments.suite)
+        remaining = [argument for argument in sys.argv[1:] if argument != "--set-up"]
+        python_environment.run_module_in(set_up(arguments.suite), "tools.run_tests", *remaining)
     else:
         run_suite(arguments.suite, options, coverage=arguments.coverage)
 

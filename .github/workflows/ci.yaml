@@ -33,7 +33,7 @@ jobs:
       - run: make check docs
 
   test:
-    name: make test
+    name: make test and the slow suite
     needs: check
     runs-on: ubuntu-24.04
     timeout-minutes: 90
@@ -48,7 +48,7 @@ jobs:
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc /usr/local/.ghcup
       - name: Install the keys that verify the Debian base image
         run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring
-      - name: Run the default suite as root, which the local cluster needs
+      - name: Run the quick and the slow suite as root, which the local cluster needs
         run: sudo env "PATH=$PATH" .ci/run
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2

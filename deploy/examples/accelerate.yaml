@@ -2,7 +2,7 @@
 # it loads the checkpoint that the job has restored. This example targets the local cluster. On other clusters, set
 # spec.image, checkpoint.path, checkpoint.s3 and the keys in tiny-secret.yaml.
 #
-# The image that `make demo` builds has no precompiled DeepSpeed ops. With it, the ranks compile one for a few minutes
+# The image that `make demo PODS=1` builds has no precompiled DeepSpeed ops. With it, the ranks compile one for a few minutes
 # before the first step. `make images` builds an image that has the op.
 #
 #   kubectl apply -f deploy/examples/tiny-secret.yaml -f deploy/examples/accelerate.yaml

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import pytest
 
-from tests.suites import DEFAULT
+from tests.suites import SLOW
 from tests.support import CHART
 from tests.support.cluster import cleanup, jobs
 from tests.support.cluster.bucket import S3
@@ -41,7 +41,7 @@ def real_pods() -> None:
 def kubeconfig() -> Path:
     path = jobs.kubeconfig()
     if not path.exists():
-        pytest.fail(f"{path} does not exist. Run `make test` to start the local cluster.")
+        pytest.fail(f"{path} does not exist. Run `make images` to start the local cluster.")
     return path
 
 
@@ -93,11 +93,11 @@ def chart(helm: Command, kubectl: Command) -> None:
 def governed(
     request: pytest.FixtureRequest, kubectl: Command, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[GovernedNamespace | None]:
-    """Give a test of the default suite a governed namespace for two pods.
+    """Give a test of the slow suite a governed namespace for two pods.
 
     A test that needs root joins another suite.
     """
-    if DEFAULT not in list_suites(request.node):
+    if SLOW not in list_suites(request.node):
         yield None
         return
     request.getfixturevalue("chart")

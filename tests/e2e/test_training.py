@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.suite("pods"), pytest.mark.usefixtures("restricted")]
 VOCABULARY = 1024
 
 
-@pytest.mark.suite("default")
+@pytest.mark.suite("slow")
 def test_loss_decreases(uninterrupted: Reference) -> None:
     run, status, _ = uninterrupted
     losses = run.by_step()
@@ -53,7 +53,7 @@ def detect_hang(job: TrainingJob, next_attempt: int) -> None:
     job.patch({"watchdog": None})  # A slow machine could otherwise trigger a second hang.
 
 
-@pytest.mark.suite("default")
+@pytest.mark.suite("slow")
 def test_losses_are_identical_after_a_killed_rank_a_hang_and_a_lost_pod(
     uninterrupted: Reference, apply: Apply, run_name: str, s3: S3
 ) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import shutil
 import subprocess
@@ -16,7 +15,7 @@ from tools.localcluster.output import Failure, print_message, progress
 
 CNI_DIRS = (Path("/usr/lib/cni"), Path("/opt/cni/bin"))
 
-# Each package maps to something it provides: a command, a path, a CNI plugin ("cni:") or a Python module ("python:").
+# Each package maps to something it provides: a command, a path or a CNI plugin ("cni:").
 CLUSTER_PACKAGES = {
     "runc": "runc",
     "containernetworking-plugins": "cni:bridge",
@@ -110,6 +109,4 @@ def _is_available(provided: str) -> bool:
         return Path(provided).exists()
     if provided.startswith("cni:"):
         return any((directory / provided[4:]).exists() for directory in CNI_DIRS)
-    if provided.startswith("python:"):
-        return importlib.util.find_spec(provided[7:]) is not None
     return shutil.which(provided) is not None

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import importlib.util
 import subprocess
 import venv
 from pathlib import Path
 
-from tools.localcluster import locking, packages
+from tools.localcluster import locking
 from tools.localcluster.layout import Layout
 from tools.localcluster.output import Failure
 
@@ -17,7 +18,8 @@ def ensure_pip(layout: Layout) -> Path:
     program = home / "bin" / "pip"
     with locking.exclusive(layout, "pip-lock"):
         if not program.exists():
-            packages.ensure(layout, {"python3-venv": "python:ensurepip"})
+            if importlib.util.find_spec("ensurepip") is None:
+                raise Failure("This Python cannot create environments. Run `sudo apt-get install python3-venv`.")
             venv.create(home, with_pip=True, clear=True)
     return program
 
@@ -28,7 +30,8 @@ def install_tool(layout: Layout, requirement: str) -> Path:
     marker = program.parent.parent / f".installed-{requirement}"
     with locking.exclusive(layout, "pip-lock"):
         if not marker.exists():
-            result = subprocess.run([program, "install", "--quiet", requirement], capture_output=True, text=True)
+            command = [str(program), "install", "--quiet", "--no-cache-dir", requirement]
+            result = subprocess.run(command, capture_output=True, text=True)
             if result.returncode != 0:
                 raise Failure(f"Cannot install {requirement}. Check pip's index settings.\n{result.stderr.strip()}")
             marker.touch()

@@ -29,7 +29,7 @@ time.sleep(3600)
 
 @pytest.fixture(params=[pytest.param(False, marks=pytest.mark.suite("components")), True], ids=["exec", "fork"])
 def prefork(request: pytest.FixtureRequest) -> bool:
-    """Run every test with both ways of starting ranks. Most other modules already use exec in the default suite."""
+    """Run every test with both ways of starting ranks. Most other modules already use exec in the slow suite."""
     return bool(request.param)
 
 

@@ -28,7 +28,7 @@ def check(directory: Path, python: Path, expected: dict[str, tuple[list[int], st
         assert expected[case][1] in cause if expected[case][1] else cause is None
 
 
-@pytest.mark.parametrize("version", ["4", pytest.param("5", marks=pytest.mark.suite("default"))])
+@pytest.mark.parametrize("version", ["4", pytest.param("5", marks=pytest.mark.suite("slow"))])
 def test_trainer_resumes_exactly(tmp_path: Path, version: str) -> None:
     packages = (
         environments.install("transformers4", sys.executable).glob("lib/*/site-packages") if version == "4" else ()
@@ -45,7 +45,7 @@ def test_trainer_with_deepspeed_resumes_exactly(tmp_path: Path) -> None:
     check(tmp_path, Path(sys.executable), {"deepspeed": ([2, 3, 4, 5, 6, 7], "")})
 
 
-@pytest.mark.suite("default")
+@pytest.mark.suite("slow")
 def test_lightning_resumes_exactly_within_an_epoch(tmp_path: Path) -> None:
     check(tmp_path, environments.install("lightning") / "bin/python", {"stateful-epochs": ([2, 5, 7], "")})
 

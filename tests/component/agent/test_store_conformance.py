@@ -37,9 +37,12 @@ from tests.support.processes.runs import FIRST, WORLD, apply_retention, content,
 from tools.processes.s3_server import ACCESS_KEY, SECRET_KEY, S3Server
 from tools.processes.waiting import GUARD_SECONDS
 
+pytestmark = pytest.mark.suite("slow")
+
 EXTERNAL_URL = os.environ.get("CONFORMANCE_URL", "")
 CEPH = pytest.param("ceph", marks=pytest.mark.suite("storage"))
-STORES: list[object] = ["external"] if EXTERNAL_URL else ["versitygw", "minio", "directory", CEPH]
+DIRECTORY = pytest.param("directory", marks=pytest.mark.suite("quick"))
+STORES: list[object] = ["external"] if EXTERNAL_URL else ["versitygw", "minio", DIRECTORY, CEPH]
 BACKENDS = STORES if EXTERNAL_URL else [*STORES, *DIALECTS]
 WITHOUT_DIALECTS = pytest.mark.parametrize("backend", STORES, indirect=True)
 """The dialects differ only in their conditional writes, and the real stores cover both having and lacking them."""

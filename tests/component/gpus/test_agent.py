@@ -1,6 +1,6 @@
 """Runs the agent with the built-in trainer and with a plain script on simulated GPUs.
 
-This is part of every `make test`.
+This is part of the slow suite.
 """
 
 import sys

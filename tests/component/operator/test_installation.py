@@ -33,7 +33,7 @@ from tools.processes.api_server import ApiServer, free_ports
 from tools.processes.operator_process import RELEASE_NAMESPACE
 from tools.processes.waiting import eventually, until
 
-pytestmark = pytest.mark.suite("default", "integrations")
+pytestmark = pytest.mark.suite("slow", "integrations")
 
 WEBHOOK = f"mutatingwebhookconfiguration/{LABEL_WEBHOOK_NAME}"
 VERSIONS = (os.environ.get("DEEPSEEKJOB_KUBERNETES") or "1.31 1.34").split()

@@ -1,4 +1,4 @@
-"""The governed namespace in which the default suite's pod tests and the fault matrix run.
+"""The governed namespace in which the slow suite's pod tests and the fault matrix run.
 
 It has what a shared cluster has: restricted Pod Security, a LimitRange, a ResourceQuota that the job fills, a job class
 that adds a sidecar which ignores SIGTERM, and a user who may only edit the namespace.

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
-from tests.suites import DEFAULT
+from tests.suites import SLOW
 from tests.support.python_versions import NEWEST, OLDEST
 from tests.support.stacks import STACKS
 from tools.localcluster.conda_forge import Package
@@ -146,21 +146,21 @@ EVICTED_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.EVICTED
 
 CURRENT_PROGRAMS = (
     # Programs that train, without PyTorch.
-    Program("clock_seed", "9", directory=None, varying=("run-*", "orders.txt"), suite=DEFAULT),
-    Program("csv_logger", "28", suite=DEFAULT),
+    Program("clock_seed", "9", directory=None, varying=("run-*", "orders.txt"), suite=SLOW),
+    Program("csv_logger", "28", suite=SLOW),
     Program("empty_directory", "5", directory="run", can_gain=True, extra_restarts=1),
-    Program("gan", "27", suite=DEFAULT),
+    Program("gan", "27", suite=SLOW),
     Program("lock_file", "7"),
     Program("loss_spike", "115"),
-    Program("newest_by_glob", "16", suite=DEFAULT),
+    Program("newest_by_glob", "16", suite=SLOW),
     Program("glob_on_oldest_python", "16", script="newest_by_glob.py", python=OLDEST),
     Program("glob_on_newest_python", "16", script="newest_by_glob.py", python=NEWEST),
     Program("nightly", "10", directory="pod/out", days=2),
     Program("numbered_files", "500"),
     Program("quick_saves", "19"),
     Program("replay_buffer", "29"),
-    Program("rotation", "25", suite=DEFAULT),
-    Program("second_copy", "29", suite=DEFAULT),
+    Program("rotation", "25", suite=SLOW),
+    Program("second_copy", "29", suite=SLOW),
     Program("seeds", "203"),
     Program("single_file", "29"),
     Program("slow_epochs", "evaluate 4"),
@@ -170,7 +170,7 @@ CURRENT_PROGRAMS = (
         checkpoint={"pattern": "last.pth.tar", "resumeArgs": ["--resume", "$(CIUIC_RESUME_FROM)"]},
         varying=("out/2*",),
     ),
-    Program("torn_save", "saving 24", can_gain=True, suite=DEFAULT),
+    Program("torn_save", "saving 24", can_gain=True, suite=SLOW),
     Program("large_checkpoint", "29", volume_bytes=20 * MIB),
     Program("large_array", "7", directory=None, memory_bytes=560 * MIB, suite="pods"),
     # Other faults.
@@ -180,7 +180,7 @@ CURRENT_PROGRAMS = (
     Program("evicted_without_steps", "26", script="batch_inference.py", **EVICTED_DISK),
     # Two pods.
     describe_sharded_program("shared", "mirror"),
-    describe_sharded_program("shared", "marker", suite=DEFAULT),
+    describe_sharded_program("shared", "marker", suite=SLOW),
     describe_sharded_program("shared", "adapter", fault=Fault.LOST_POD),
     *(describe_sharded_program("disks", style, storage=Storage.DISKS) for style in SAVE_STYLES),
     describe_sharded_program("slow_first_agent", "marker", **PAUSED_AGENT),
@@ -191,7 +191,7 @@ CURRENT_PROGRAMS = (
     describe_sharded_program(
         "slow_second_agent_with_own", "marker", script="sharded.py --all-markers", **PAUSED_AGENT, faulty_slot=1
     ),
-    describe_sharded_program("lost_disk", "mirror", **LOST_DISK, faulty_slot=1, suite=DEFAULT),
+    describe_sharded_program("lost_disk", "mirror", **LOST_DISK, faulty_slot=1, suite=SLOW),
     describe_sharded_program("lost_disk", "marker", **LOST_DISK),
     describe_sharded_program(
         "lost_disk", "adapter", **LOST_DISK, faulty_slot=1, may_lack=("disk-1/out/checkpoint-10/shard-1.json",)
@@ -210,16 +210,16 @@ CURRENT_PROGRAMS = (
         shell="set -o pipefail; sleep 600 > /dev/null & python {}/newest_by_glob.py 2>&1 | tee -a out/train.log",
     ),
     # Programs that do not train.
-    Program("batch_inference", "26", suite=DEFAULT),
+    Program("batch_inference", "26", suite=SLOW),
     Program("binary_records", "4"),
     Program("download", "2.7"),
     Program("evaluation", "checkpoint-500"),
     Program("memory_map", "27"),
     Program("process_pool", "11"),
-    Program("shards", "6.1", suite=DEFAULT),
+    Program("shards", "6.1", suite=SLOW),
     Program("shelve_cache", "4", varying=("out/judge_cache*",)),
     Program("spool", "score rollout_2"),
-    Program("work_queue", "26", varying=("out/tasks.db",), suite=DEFAULT),
+    Program("work_queue", "26", varying=("out/tasks.db",), suite=SLOW),
     Program("optuna_study", "5", varying=("out/study.db", "out/*.joblib"), packages="optuna", suite="frameworks"),
     # PyTorch with torchrun.
     Program("parent_pid", "7", shell="torchrun {}/parent_pid.py", directory=None, ranks=2),

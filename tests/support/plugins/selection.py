@@ -6,6 +6,7 @@ them are skipped. Tests that share the cluster or an expensive fixture form a gr
 
 import importlib.util
 import os
+import sys
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
@@ -15,7 +16,7 @@ from typing import Any
 import pytest
 from xdist.scheduler import LoadScopeScheduling
 
-from tests.suites import DEFAULT, SUITES, describe_suites
+from tests.suites import QUICK, SLOW, STORIES, SUITES, describe_suites
 from tests.support.needs import require
 from tools.host import Need
 
@@ -59,45 +60,66 @@ LINUX_PATHS = (
     "tests/unit/train/test_ptrace.py",
 )
 """These modules use /proc, real-time signals or Linux programs. Elsewhere, `make check` does not import them."""
+PROCESS_STARTERS = (
+    ("tools.processes.api_server", "start"),
+    ("tools.processes.launcher", "start_python"),
+    ("tools.processes.minio_server", "start"),
+    ("tools.processes.s3_server", "S3Server.start"),
+    ("multiprocessing.context", "ForkServerProcess._Popen"),
+    ("tests.support.c_library", "build"),
+)
+"""Every server, operator, agent, rank and compiler of a test is started by one of these functions."""
 HAS_TORCH = importlib.util.find_spec("torch") is not None
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--suite", default=DEFAULT, help=f"run the tests of this suite: {', '.join(SUITES)}")
+    choices = ", ".join(SUITES)
+    parser.addoption("--suite", help=f"run the tests of this suite: {choices} (default: {QUICK} and {SLOW})")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "suite(*names): the suites in tests/suites.py that the test belongs to")
     config.pluginmanager.register(SkipSummary())
+    for name in get_selected_suites(config):
+        if name not in SUITES:
+            raise pytest.UsageError(f"There is no suite {name!r}. Choose one of these:\n{describe_suites()}")
+        for variable, value in SUITES[name].environment.items():
+            os.environ.setdefault(variable, value)
+
+
+def get_selected_suites(config: pytest.Config) -> set[str]:
     name = config.getoption("suite")
-    if name not in SUITES:
-        raise pytest.UsageError(f"There is no suite {name!r}. Choose one of these:\n{describe_suites()}")
-    for variable, value in SUITES[name].environment.items():
-        os.environ.setdefault(variable, value)
+    return {QUICK, SLOW} if name is None else {name}
 
 
 def list_suites(item: pytest.Item) -> tuple[str, ...]:
     """Return the names of a test's suites. Raises UsageError if the test would be missing from one of them."""
     mark = item.get_closest_marker("suite")
-    names: tuple[str, ...] = (DEFAULT,) if mark is None else mark.args
-    for name in names:
+    if mark is None:
+        return (QUICK,) if _is_in_paths(item, QUICK) else (SLOW,)
+    for name in mark.args:
         if name not in SUITES:
             raise pytest.UsageError(f"{item.nodeid} names the unknown suite {name!r}. Add it to tests/suites.py.")
-        if not item.nodeid.startswith(SUITES[name].paths):
+        if not _is_in_paths(item, name):
             raise pytest.UsageError(f"{item.nodeid} is outside the paths of the suite {name!r} in tests/suites.py.")
-    return names
+    return mark.args
+
+
+def _is_in_paths(item: pytest.Item, suite: str) -> bool:
+    paths = SUITES[suite].paths
+    return item.nodeid in paths or item.nodeid.startswith(tuple(path for path in paths if "::" not in path))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    wanted = config.getoption("suite")
-    config.hook.pytest_deselected(items=[item for item in items if wanted not in list_suites(item)])
-    items[:] = [item for item in items if wanted in list_suites(item)]
-    items.sort(key=lambda item: not item.nodeid.startswith(GROUPS))
+    wanted = get_selected_suites(config)
+    config.hook.pytest_deselected(items=[item for item in items if wanted.isdisjoint(list_suites(item))])
+    items[:] = [item for item in items if not wanted.isdisjoint(list_suites(item))]
+    items.sort(key=lambda item: not item.nodeid.startswith((*GROUPS, *STORIES)))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     deselected = (list_suites(item) for item in terminalreporter.stats.get("deselected", []))
-    others = Counter(names[0] for names in deselected if config.getoption("suite") not in names)
+    others = Counter(names[0] for names in deselected if get_selected_suites(config).isdisjoint(names))
     if others:
         counts = ", ".join(f"{name} ({count})" for name, count in sorted(others.items()))
         terminalreporter.line(f"Tests of other suites were left out. Select them with --suite: {counts}.")
@@ -157,13 +179,30 @@ def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> 
     return Module.from_parent(parent, path=module_path)
 
 
+def _refuse_process(*_arguments: object, **_options: object) -> None:
+    pytest.fail(
+        "This test starts a server, an agent, a rank or a compiler, which `make test` avoids. Move it to"
+        " tests/component, mark it with the suite `slow`, or list it in STORIES in tests/suites.py."
+    )
+
+
+@contextmanager
+def forbid_processes_in_quick_tests(item: pytest.Item) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        if QUICK in list_suites(item) and item.nodeid not in STORIES:
+            for module, name in PROCESS_STARTERS:
+                if module in sys.modules:
+                    patch.setattr(f"{module}.{name}", _refuse_process)
+        yield
+
+
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_setup() -> Generator[None, None, None]:
-    with skip_without_training_libraries():
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None, None, None]:
+    with skip_without_training_libraries(), forbid_processes_in_quick_tests(item):
         return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, None, None]:
-    with skip_without_training_libraries():
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    with skip_without_training_libraries(), forbid_processes_in_quick_tests(item):
         return (yield)

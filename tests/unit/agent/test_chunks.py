@@ -90,6 +90,19 @@ def test_interrupted_transfer_continues_in_both_directions(run: Run) -> None:
     assert run.download() == read_tree(run.root)
 
 
+@pytest.mark.parametrize("block", [0, 1, 2])
+def test_damage_in_any_block_is_found(run: Run, monkeypatch: pytest.MonkeyPatch, block: int) -> None:
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 4 * BLOCK_BYTES)
+    (run.root / "model").write_bytes(bytes(2 * BLOCK_BYTES + 5))
+    run.commit()
+    (chunk,) = run.base.glob("**/chunks/0/*")
+    with chunk.open("r+b") as file:
+        file.seek(block * BLOCK_BYTES)
+        file.write(b"x")
+    with pytest.raises(DamagedCheckpointError, match="model"):
+        run.download()
+
+
 @pytest.mark.parametrize("has_create_if_absent", [True, False])
 def test_checkpoint_stays_intact_if_another_pod_uploads_it_again(run: Run, has_create_if_absent: bool) -> None:
     run.store.has_create_if_absent = has_create_if_absent

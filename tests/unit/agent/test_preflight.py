@@ -77,6 +77,7 @@ async def test_idle_clients_do_not_fail_a_probe() -> None:
         assert (await asyncio.to_thread(run_probe, target)).megabits_per_second > 0
 
 
+@pytest.mark.suite("slow")  # It needs a compiler.
 @pytest.mark.parametrize(
     ("cuda", "program", "expected"),
     [("13.0", "python", [Severity.ERROR]), ("13.0", "/bin/sh", [Severity.WARNING]), ("12.8", "python", [])],

@@ -1,6 +1,5 @@
 """Test what the demo and `make test` do on a host that cannot run everything."""
 
-import platform
 import subprocess
 import sys
 
@@ -8,7 +7,7 @@ import pytest
 
 from tests.support import ROOT
 from tests.support.needs import require
-from tools import demo, python_environment, run_tests
+from tools import demo, host, python_environment, run_tests
 from tools.host import Need
 from tools.localcluster import privileges
 
@@ -23,13 +22,13 @@ def unprivileged(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("unprivileged")
 def test_skips_are_announced_before_the_installation(capsys: pytest.CaptureFixture[str]) -> None:
-    run_tests.set_up("default")
+    run_tests.set_up("slow")
     output = capsys.readouterr().out
     assert Need.PODS.value in output and Need.MOUNTS.value in output and output.endswith("installed\n")
 
 
 @pytest.mark.usefixtures("unprivileged")
-@pytest.mark.parametrize(("suite", "no_skip"), [("default", "1"), ("all", "1"), ("pods", "")])
+@pytest.mark.parametrize(("suite", "no_skip"), [("slow", "1"), ("all", "1"), ("pods", "")])
 def test_a_run_that_may_not_skip_installs_nothing(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], suite: str, no_skip: str
 ) -> None:
@@ -40,20 +39,30 @@ def test_a_run_that_may_not_skip_installs_nothing(
 
 
 @pytest.mark.usefixtures("unprivileged")
-@pytest.mark.parametrize(("allowed", "pods", "expected"), [(True, "", False), (True, "0", True), (False, "", True)])
-def test_demo_uses_processes_if_it_must_or_on_request(
-    monkeypatch: pytest.MonkeyPatch, allowed: bool, pods: str, expected: bool
+@pytest.mark.parametrize("is_root", [False, True])
+@pytest.mark.parametrize(("pods", "context", "expected"), [("", "", False), ("1", "", True), ("", "kind", True)])
+def test_demo_uses_real_pods_only_on_request(
+    monkeypatch: pytest.MonkeyPatch, is_root: bool, pods: str, context: str, expected: bool
 ) -> None:
-    monkeypatch.setattr(platform, "machine", lambda: "x86_64")
-    monkeypatch.setattr(privileges, "can_run_pods", lambda: allowed)
+    monkeypatch.setattr(privileges, "can_run_pods", lambda: is_root)
     monkeypatch.setenv("PODS", pods)
-    assert demo.uses_processes() is expected
+    monkeypatch.setenv("CONTEXT", context)
+    assert demo.wants_pods() is expected
 
 
+@pytest.mark.usefixtures("unprivileged")
+def test_quick_suite_needs_no_privilege(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setenv("NO_SKIP", "1")
+    monkeypatch.setattr(host, "has_prebuilt_programs", lambda: True)
+    run_tests.check_host("quick")
+    assert capsys.readouterr().out == ""
+
+
+@pytest.mark.suite("slow")
 def test_root_without_capabilities_cannot_run_pods() -> None:
     """This is root in an unprivileged container. `-S` also proves that the check needs no installed package."""
     require(Need.PODS)
-    code = "from tools import demo, run_tests; run_tests.check_host('default')"
+    code = "from tools import demo, run_tests; run_tests.check_host('slow')"
     command = ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin", sys.executable, "-S", "-c", code]
     output = subprocess.check_output(["env", "NO_SKIP=", *command], cwd=ROOT, text=True)
     assert Need.PODS.value in output and Need.OTHER_USER.value not in output

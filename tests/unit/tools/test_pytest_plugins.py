@@ -7,7 +7,7 @@ import sys
 import textwrap
 from pathlib import Path
 
-from tests.suites import DEFAULT, SUITES
+from tests.suites import STORIES, SUITES
 from tests.support import ROOT
 from tests.support.plugins.summary import format_failures
 
@@ -36,7 +36,7 @@ def test_closest_mark_decides_the_suite(tmp_path: Path) -> None:
         pytestmark = pytest.mark.suite("pods")
         def test_first(): pass
         def test_second(): pass
-        @pytest.mark.suite("default", "soak")
+        @pytest.mark.suite("slow", "soak")
         def test_promise(): pass
     """
     write_module(tmp_path, "e2e/test_pods.py", code)
@@ -47,6 +47,17 @@ def test_closest_mark_decides_the_suite(tmp_path: Path) -> None:
     assert all(suite.description in unknown for suite in SUITES.values())
 
 
+def test_slow_test_joins_the_quick_suite_only_if_it_is_listed(tmp_path: Path) -> None:
+    module, _, story = STORIES[0].removeprefix("tests/").partition("::")
+    write_module(tmp_path, module, f"def {story}(): pass\ndef {story}_twice(): pass")
+    write_module(tmp_path, "component/agent/test_new.py", "def test_new(): pass")
+    assert get_counts(run_pytest(tmp_path, "--suite=quick")) == "1 passed, 2 deselected"
+    assert get_counts(run_pytest(tmp_path, "--suite=slow")) == "2 passed, 1 deselected"
+    code = "from tools.processes import launcher\ndef test_agent(): launcher.start_python(())"
+    write_module(tmp_path, "unit/test_agent.py", code)
+    assert "Move it to tests/component" in run_pytest(tmp_path, "--suite=quick")
+
+
 def test_test_that_no_suite_would_run_is_an_error(tmp_path: Path) -> None:
     write_module(tmp_path, "unit/test_lost.py", "@pytest.mark.suite('integrations')\ndef test_lost(): pass")
     assert "test_lost is outside the paths of the suite 'integrations'" in run_pytest(tmp_path)
@@ -54,7 +65,7 @@ def test_test_that_no_suite_would_run_is_an_error(tmp_path: Path) -> None:
 
 def test_every_test_module_is_collected_by_a_suite() -> None:
     paths = tuple(path for suite in SUITES.values() for path in suite.paths)
-    assert DEFAULT in SUITES and all((ROOT / path).exists() for path in paths)
+    assert all((ROOT / path.partition("::")[0]).exists() for path in paths)
     for file in (ROOT / "tests").rglob("test_*.py"):
         assert str(file.relative_to(ROOT)).startswith(paths)
 

@@ -33,8 +33,8 @@ from ciuic_operator.runtime.errors import (
 )
 from ciuic_operator.runtime.kube import events
 from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
-from tests.unit.operator.controller.fake_cluster import Cluster, plan
 from tests.support.kube_objects import job_body, pod_body
+from tests.unit.operator.controller.fake_cluster import Cluster, plan
 
 
 async def test_status_is_written_before_directives_and_actions() -> None:
