@@ -670,8 +670,8 @@ class World:
         return self.job.nodes * self.ranks_per_pod
 
     @property
-    def has_script_stepped(self) -> bool:
-        """Return whether a custom script has completed any step in the current attempt, even by starting over."""
+    def has_attempt_stepped(self) -> bool:
+        """Return whether the current attempt has completed any step, saved or not, even by starting over."""
         return (self.reported_step or 0) > max((rank.first_step or 0 for rank in self.ranks), default=0)
 
     @property
@@ -680,7 +680,7 @@ class World:
         status = self.job.status
         if self.job.capabilities.has_managed_loop or status.goodput is None:
             return False
-        return 0 < status.goodput.attempt < status.attempt and not self.has_script_stepped
+        return 0 < status.goodput.attempt < status.attempt and not self.has_attempt_stepped
 
     def get_leader_report(self, attempt: int) -> Report | None:
         """Return the latest report of slot 0, unless it belongs to another attempt."""

@@ -158,7 +158,7 @@ def update_saves(world: World) -> JobStatus:
 def _has_own_loop(world: World) -> bool:
     """Return whether a script trains although no process has answered. An adapter answers before the first step."""
     is_complete = len(world.attempt_reports) == world.job.nodes
-    return world.job.capabilities.has_checkpoint_directory and is_complete and world.has_script_stepped
+    return world.job.capabilities.has_checkpoint_directory and is_complete and world.has_attempt_stepped
 
 
 def _describe_saves(world: World, answers: list[SaveReport]) -> SaveStatus:

@@ -248,7 +248,7 @@ def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
         return resume
     is_complete = len(evidence) == world.job.nodes and not world.stale_agents
     continued = [pod.has_continued for pod in evidence]
-    if not is_complete or not (any(continued) or world.has_script_stepped):
+    if not is_complete or not (any(continued) or world.has_attempt_stepped):
         return resume
     judgment = judge_continued(evidence, findings, remedy)
     if any(continued) and resume.continued_time is None:
@@ -320,6 +320,6 @@ def describe_finished_run(world: World) -> str | None:
     if not world.job.capabilities.has_managed_loop:
         has_saved = status.last_checkpoint is not None and status.last_checkpoint.attempt == status.attempt
         has_real_steps = any(rank.first_step is not None for rank in world.ranks)
-        if world.has_script_stepped or (has_saved and not has_real_steps):
+        if world.has_attempt_stepped or (has_saved and not has_real_steps):
             return None
     return f"No step or save was seen after checkpoint {restored.step} was restored."

@@ -81,9 +81,4 @@ def record_training(world: World, status: JobStatus) -> JobStatus:
         return status
     own_attempts = {status.attempt, *(entry.attempt for entry in status.failure_history)}
     has_saved = status.last_checkpoint is not None and status.last_checkpoint.attempt in own_attempts
-    return update_status(status, has_trained=has_saved or has_passed_start_step(world))
-
-
-def has_passed_start_step(world: World) -> bool:
-    """Return whether the current attempt has completed a step after the one that it started from, saved or not."""
-    return (world.completed_step or 0) > measure_progress(world, world.job.status).start_step
+    return update_status(status, has_trained=has_saved or world.has_attempt_stepped)

@@ -38,7 +38,7 @@ from ciuic_operator.model.status import (
     update_status,
 )
 from ciuic_operator.model.world import Pod, World
-from ciuic_operator.planner.checkpoints.saved_progress import has_passed_start_step, list_failures_without_progress
+from ciuic_operator.planner.checkpoints.saved_progress import list_failures_without_progress
 from ciuic_operator.planner.placement.node_exclusion import RECENT_SECONDS, decide_exclusion, lift_trial_exclusion
 
 from . import load_fallback, repairs
@@ -206,7 +206,7 @@ def _suggest_older_checkpoint(world: World, status: JobStatus, fault: Fault) -> 
     has_crashed_again = (
         fault.reason in (Reason.RANK_FAILED, Reason.RANK_KILLED) and status.failures_without_progress > 1
     )
-    if status.restored is None or not has_crashed_again or has_passed_start_step(world):
+    if status.restored is None or not has_crashed_again or world.has_attempt_stepped:
         return fault
     general = fault.reason.entry.remedy
     remedy = fault.remedy or (general.en if general is not None else "")

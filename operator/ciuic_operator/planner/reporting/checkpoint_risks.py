@@ -61,7 +61,7 @@ def check_checkpoint_not_detected(world: World, status: JobStatus) -> Detection:
         return KEEP
     if _saves_checkpoints(status, use):
         return None
-    patience_seconds = EARLY_NOTICE_SECONDS if world.has_script_stepped else STARTUP_SECONDS
+    patience_seconds = EARLY_NOTICE_SECONDS if world.has_attempt_stepped else STARTUP_SECONDS
     if use.running_seconds < patience_seconds:
         return KEEP
     cause = "No checkpoints are being saved yet, which is normal while the script starts."
@@ -76,7 +76,7 @@ def check_findings(world: World, status: JobStatus) -> Detection:
     uses = world.checkpoint_uses
     findings = list({finding.cause: finding for use in uses for finding in use.findings}.values())[:MAX_FINDINGS]
     if not findings:
-        have_all_trained = len(uses) == world.job.nodes and world.has_script_stepped
+        have_all_trained = len(uses) == world.job.nodes and world.has_attempt_stepped
         return None if have_all_trained else KEEP
     return Notice(
         join_sentences(*(finding.cause for finding in findings)),

@@ -137,7 +137,7 @@ def _update_straggler(world: World, status: JobStatus) -> JobStatus:
 def _reveals_first_step(world: World) -> bool:
     """Return whether a restarted script shows where it has really started, which may be before the expected step."""
     status = world.job.status
-    if world.job.capabilities.has_managed_loop or status.goodput is None or not world.has_script_stepped:
+    if world.job.capabilities.has_managed_loop or status.goodput is None or not world.has_attempt_stepped:
         return False
     has_failed = status.resume is not None and status.resume.outcome is ResumeOutcome.FAILED
     return has_failed or 0 < status.goodput.attempt < status.attempt
@@ -160,7 +160,7 @@ def _update_resume(world: World) -> JobStatus:
     if not leader.checkpoint_use.step_is_known:
         return update_status(status, counts_saves=True, step=None, approximate_step=None)
     newest = status.last_checkpoint
-    is_silent = not world.has_script_stepped and all(rank.first_step is None for rank in world.ranks)
+    is_silent = not world.has_attempt_stepped and all(rank.first_step is None for rank in world.ranks)
     if is_silent and newest is not None and newest.attempt == status.attempt:  # Only its checkpoints show progress.
         status = update_status(status, step=newest.step, approximate_step=True)
     return update_status(status, counts_saves=None)

@@ -170,7 +170,7 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         until = parse_time(failure.failed_at)
     capabilities = world.job.capabilities
     is_start_known = capabilities.has_managed_loop or record.attempt == before.attempt
-    if not is_start_known and world.has_script_stepped:
+    if not is_start_known and world.has_attempt_stepped:
         record, after = _record_script_resume(world, record, after)
         is_start_known = True
     if is_start_known:
