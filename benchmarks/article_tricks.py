@@ -26,13 +26,17 @@ from tests.support.processes.ranks import fork_server, job
 from tools.processes.s3_server import S3Server
 
 SEEDS = (1, 2, 3)
-TRAINING_STEPS, WARMUP_STEPS = 150, 45
+TRAINING_STEPS = 150
+WARMUP_STEPS = 45
 T_QUANTILE = 4.303
 """The 97.5% quantile of Student's t distribution for three pairs of runs."""
-TIMED_STEPS, UNTIMED_STEPS = 6, 2
+TIMED_STEPS = 6
+UNTIMED_STEPS = 2
 WIDE_MODEL = {"hiddenSize": 512, "intermediateSize": 2048, "moeIntermediateSize": 256}
 """The tensors of the Tiny model are smaller than a huge page, so the huge page measurement widens it."""
-SHARD_BYTES, SAMPLE_BYTES, SAMPLES = 64 * 2**20, 4 * 4096, 200
+SHARD_BYTES = 64 * 2**20
+SAMPLE_BYTES = 4 * 4096
+SAMPLES = 200
 
 
 def describe_run(name: str) -> str:
@@ -46,7 +50,8 @@ def describe_run(name: str) -> str:
 def describe_difference(values: list[float], baseline: list[float], unit: str = "") -> str:
     """Describe the mean difference of three pairs of runs, and whether it can be distinguished from zero."""
     differences = [value - other for value, other in zip(values, baseline, strict=True)]
-    mean, margin = statistics.mean(differences), T_QUANTILE * statistics.stdev(differences) / len(differences) ** 0.5
+    mean = statistics.mean(differences)
+    margin = T_QUANTILE * statistics.stdev(differences) / len(differences) ** 0.5
     verdict = "significant" if abs(mean) > margin else "not significant"
     interval = f"{mean - margin:+.3f} to {mean + margin:+.3f}"
     return f"{mean:+.3f}{unit} (95% confidence interval: {interval}).\n**The difference is {verdict}.**"
@@ -57,7 +62,8 @@ def format_runs(values: list[float]) -> str:
 
 
 def measure_warmup(directory: Path) -> str:
-    data, context = corpus.tokens(directory, 1024), fork_server()
+    data = corpus.tokens(directory, 1024)
+    context = fork_server()
     losses: dict[str, list[float]] = {"Uniform": [], "LayerWise": []}
     for seed in SEEDS:
         for warmup, results in losses.items():
@@ -98,7 +104,8 @@ def read_huge_page_mebibytes(pid: int | None) -> int:
 
 
 def measure_huge_pages(directory: Path) -> str:
-    data, context = corpus.tokens(directory, 1024), fork_server()
+    data = corpus.tokens(directory, 1024)
+    context = fork_server()
     training = ranks.training(data, UNTIMED_STEPS + TIMED_STEPS, model=WIDE_MODEL)
     seconds: dict[bool, list[float]] = {False: [], True: []}
     mebibytes = {}

@@ -27,8 +27,15 @@ from tests.support.processes.ranks import fork_server, job
 from tests.support.trl_reference import MODEL_ID
 
 MODULES = ("os", "math", "shutil", "statistics", "heapq", "inspect", "random")
-TRAIN_RECORDS, EVAL_RECORDS = 100, 32
-EPOCHS, MICRO_BATCH, MICRO_STEPS, RATE, WARMUP_STEPS, LENGTH, EVAL_STEPS = 2, 4, 2, 5e-5, 2, 1024, 7
+TRAIN_RECORDS = 100
+EVAL_RECORDS = 32
+EPOCHS = 2
+MICRO_BATCH = 4
+MICRO_STEPS = 2
+RATE = 5e-5
+WARMUP_STEPS = 2
+LENGTH = 1024
+EVAL_STEPS = 7
 IMAGE = "images/fine-tuning.svg"
 
 

@@ -9,7 +9,8 @@ from pathlib import Path
 from tests.support import benchmark_report
 from tests.support.processes.hooked import HookedAttempt
 
-SAMPLES, TARGET_FACTOR = 5, 5
+SAMPLES = 5
+TARGET_FACTOR = 5
 SIZE_GB = 1.2
 SCRIPT = """
 import contextlib, json, pathlib, shutil, time
@@ -45,7 +46,8 @@ def main() -> None:
         results = json.loads(Path(directory, "results.json").read_text())
     rows = ""
     for name, (ordinary, pooled) in results.items():
-        before, after = statistics.median(ordinary[1:]), statistics.median(pooled[1:])
+        before = statistics.median(ordinary[1:])
+        after = statistics.median(pooled[1:])
         verdict = "met" if before >= TARGET_FACTOR * after else "missed"
         rows += f"| {name} | {before:.2f} | {pooled[0]:.2f} | {after:.2f} | {before / after:.1f}x ({verdict}) |\n"
     markdown = f"""## The pause of an automatic save

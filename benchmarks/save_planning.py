@@ -26,7 +26,9 @@ from ciuic.hook.saves.rank_local import rank_local_saves
 from tests.support import ROOT, benchmark_report
 from tests.support.processes.hooked import HookedAttempt
 
-RANKS, SHARD_ROWS, TARGET_FACTOR = 64, 2, 10
+RANKS = 64
+SHARD_ROWS = 2
+TARGET_FACTOR = 10
 WEIGHTS = 723
 """Llama 3 70B has this many tensors."""
 
@@ -115,7 +117,9 @@ def measure_save(
 def run_rank() -> None:
     """Measure each kind of save under the startup hook, and write the results to the working directory."""
     torch.distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=RANKS)
-    state, others, root = build_state(), OtherRanks(), Path.cwd()
+    state = build_state()
+    others = OtherRanks()
+    root = Path.cwd()
     measure_save(state, others, root / "warmup", is_rank_local=True)
     local = measure_save(state, others, root / "local", is_rank_local=True)
     common = measure_save(state, others, root / "common", is_rank_local=False)

@@ -59,24 +59,29 @@ CLIENTS = 2
 """The number of processes that run fake agents."""
 MAX_CONCURRENT_CONNECTS = 32
 RANKS = 8
-STEP_SECONDS, SNAPSHOT_STEPS = 3.0, 10
+STEP_SECONDS = 3.0
+SNAPSHOT_STEPS = 10
 """A snapshot every 10 steps is the default of the built-in trainer."""
 MAX_SETTLING_SECONDS = 300.0
-MEASURED_SECONDS, FAILING_SECONDS = 50.0, 30.0
+MEASURED_SECONDS = 50.0
+FAILING_SECONDS = 30.0
 """The measurement covers one sweep of 1,000 jobs."""
 FAILURES = 100
 """The number of failures injected during the measurement, each in a different job."""
 BINARY_FRAME = 0x82
-PING, PING_SECONDS = b"\x89\x80\0\0\0\0", 10.0
+PING = b"\x89\x80\0\0\0\0"
+PING_SECONDS = 10.0
 """Like a real agent, a simulated one sends this empty WebSocket frame while it sends nothing else."""
-TARGET_CORES, TARGET_P99_SECONDS = 0.2, 0.3
+TARGET_CORES = 0.2
+TARGET_P99_SECONDS = 0.3
 """The targets for 10,000 agents: the operator's CPU usage, and the time from a failure report to the restart
 directive."""
 
 
 def name_of(number: int) -> tuple[str, str]:
     """Return the job name and pod name of an agent."""
-    job, slot = f"job{number // PODS}", number % PODS
+    job = f"job{number // PODS}"
+    slot = number % PODS
     return job, f"{job}-{slot}-{slot}"
 
 
@@ -172,7 +177,8 @@ class FakeAgent(asyncio.Protocol):
             start, size = (4, int.from_bytes(self.received[2:4])) if self.received[1] == 126 else (2, self.received[1])
             if len(self.received) < start + size:
                 return
-            message, self.received = self.received[: start + size], self.received[start + size :]
+            message = self.received[: start + size]
+            self.received = self.received[start + size :]
             if message[0] == BINARY_FRAME:
                 self.follow(messages.decode_directive(message[start:]))
 
@@ -188,7 +194,9 @@ class FakeAgent(asyncio.Protocol):
             self.report(is_urgent=True)
 
     def report(self, is_urgent: bool = False) -> None:
-        slot, attempt, now = self.number % PODS, self.directive.attempt, time.monotonic()
+        slot = self.number % PODS
+        attempt = self.directive.attempt
+        now = time.monotonic()
         # The pods of a job step together, and each job has its own phase.
         position = now / STEP_SECONDS + self.number // PODS * 0.618
         report = build_report(slot, attempt, int(position))
@@ -204,7 +212,8 @@ class FakeAgent(asyncio.Protocol):
         if (selected := self.reports.select(report, now, is_urgent=is_urgent)) is not None:
             text = messages.encode(selected)
             self.transport.write(struct.pack("!BBH4x", BINARY_FRAME, 0x80 | 126, len(text)) + text)  # The mask is 0.
-            self.sent_count, self.response_seconds = self.sent_count + 1, None
+            self.sent_count = self.sent_count + 1
+            self.response_seconds = None
             self.sent_sizes.append(len(text))
         seconds = compute_report_interval(report, self.directive.routine_interval_seconds, response_seconds)
         if self.reports.quiet_seconds:
@@ -374,7 +383,8 @@ async def measure(agents: int) -> str:
     authority = certificates.make_authority(datetime.now(UTC))
     server = certificates.issue_server_certificate(authority, "127.0.0.1", datetime.now(UTC))
     port = await operator.server.start(0, certificates.server_context(server), "127.0.0.1")
-    context, pipes = multiprocessing.get_context("spawn"), []
+    context = multiprocessing.get_context("spawn")
+    pipes = []
     for number in range(CLIENTS):
         parent_end, child_end = context.Pipe()
         numbers = range(agents * number // CLIENTS, agents * (number + 1) // CLIENTS)
@@ -399,7 +409,9 @@ async def measure(agents: int) -> str:
 
     async def measure_phase() -> tuple[float, int, list[Any]]:
         """Return the share of a core, the number of passes and the clients' figures."""
-        used, started_at, passes = time.process_time(), time.monotonic(), operator.passes
+        used = time.process_time()
+        started_at = time.monotonic()
+        passes = operator.passes
         figures = [figure for result in await asyncio.gather(*map(receive, pipes)) for figure in result]
         return (time.process_time() - used) / (time.monotonic() - started_at), operator.passes - passes, figures
 

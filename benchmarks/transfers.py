@@ -17,7 +17,8 @@ from ciuic_store.buffer_tier import BufferTier
 from tests.support import benchmark_report
 from tests.support.builders import agent_config
 
-SHARDS, SHARD_MIB = 8, 160
+SHARDS = 8
+SHARD_MIB = 160
 MIB = 1024**2
 CHECKPOINT = CheckpointId(1, 1)
 
@@ -38,7 +39,8 @@ async def measure_copy_seconds(directory: Path) -> float:
     server = PeerMonitor(create_identity(), "127.0.0.1", replicator)
     await server.start()
     assert server.listener is not None
-    replicas, started_at = build_tiers(directory / "replicas"), time.monotonic()
+    replicas = build_tiers(directory / "replicas")
+    started_at = time.monotonic()
     await asyncio.to_thread(copy_parts, replicas, server.listener, "token", CHECKPOINT, lambda: True)
     seconds = time.monotonic() - started_at
     await server.stop()

@@ -62,7 +62,8 @@ class Row(NamedTuple):
 
 def api_markdown() -> str:
     schema = custom_resource_definition()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
-    spec, status = model_schema(JobSpec), schema["properties"]["status"]
+    spec = model_schema(JobSpec)
+    status = schema["properties"]["status"]
     parts = [
         GENERATED,
         f"# {KIND} ({API_VERSION})\n",
@@ -275,7 +276,8 @@ def _format_default(node: dict[str, Any]) -> str:
 def _format_limits(node: dict[str, Any]) -> tuple[str, list[str]]:
     """Return a field's formatted limits and its other validation messages. An object's messages are listed in its own
     section."""
-    bounds, messages = [], []
+    bounds = []
+    messages = []
     if "minimum" in node and INT_OR_STRING not in node:
         bounds.append(f"{node['minimum']} to {node['maximum']}")
     elif "properties" not in node:

@@ -22,7 +22,8 @@ INT_OR_STRING = "x-kubernetes-int-or-string"
 COPIED_KEYWORDS = ("type", "description", "default", "enum", "pattern", "required", "format")
 BOUNDS = ("minLength", "maxLength", "minItems", "maxItems", "maxProperties", "additionalProperties")
 NUMERIC_BOUNDS = ("minimum", "maximum")
-LIST_TYPE, LIST_KEYS = "x-kubernetes-list-type", "x-kubernetes-list-map-keys"
+LIST_TYPE = "x-kubernetes-list-type"
+LIST_KEYS = "x-kubernetes-list-map-keys"
 EXTENSIONS = ("x-kubernetes-validations", "x-kubernetes-preserve-unknown-fields", INT_OR_STRING, LIST_TYPE, LIST_KEYS)
 TIMESTAMP_NAME = re.compile(r"at|since|time|until|deadline|\w+(At|Since|Time)")
 """A string field with such a name is a timestamp."""

@@ -170,7 +170,8 @@ class NamedCluster(Cluster):
         registry = release.Registry("localhost") if self._loader else release.Registry.from_environment()
         architecture = self._nodes[0]["status"]["nodeInfo"]["architecture"]
         for name in release.IMAGES:
-            image, reference = builds.IMAGES[name], f"{registry.repository(name)}:{tag}"
+            image = builds.IMAGES[name]
+            reference = f"{registry.repository(name)}:{tag}"
             dockerfile = builds.ROOT / image.dockerfile
             arguments = dict(image.local_arguments)
             if self._loader is None:
@@ -202,7 +203,8 @@ class NamedCluster(Cluster):
                 raise Failure(
                     f"This kind cluster uses {kind[1]}, which has no BuildKit. Create one with Docker or nerdctl."
                 )
-            engine, name = _require_engine(kind[1]), kind[2]
+            engine = _require_engine(kind[1])
+            name = kind[2]
             if names[0].startswith("desktop-"):  # Docker Desktop runs kind's nodes, but has no `kind` command.
                 imports = [[engine, "exec", "-i", container, "ctr", *IMPORT_IMAGE] for container in names]
                 return Loader(engine, partial(_stream_image, engine, imports))

@@ -71,7 +71,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Rewrite links between repository files as links between pages."""
-    path, directory = _sources[page.file.src_uri], posixpath.dirname(page.file.src_uri) or "."
+    path = _sources[page.file.src_uri]
+    directory = posixpath.dirname(page.file.src_uri) or "."
     if not has_links(path) or path == "CHANGELOG.md":
         page.meta["search"] = {"exclude": True}  # These pages would displace the guides.
     elif path.startswith(TASK_GUIDES):

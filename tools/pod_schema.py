@@ -38,7 +38,8 @@ def _collect_type(client_type: str, types: dict[str, dict[str, str]]) -> str:
         return "[]" + _collect_type(match[1], types)
     if match := re.fullmatch(r"Dict\[str, (.+)\]", client_type):
         return "{}" + _collect_type(match[1], types)
-    name, model = client_type.removeprefix("V1"), getattr(client, client_type)
+    name = client_type.removeprefix("V1")
+    model = getattr(client, client_type)
     if name not in types:
         types[name] = {}
         for attribute, field in model.attribute_map.items():

@@ -39,7 +39,8 @@ LEFT_OUT = """\
 
 def write_sample_data(directory: Path) -> Path:
     """Tokenize Python's own documentation, because the example's sample text is only in the trainer image."""
-    text, tokens = directory / "sample.txt", directory / "tokens"
+    text = directory / "sample.txt"
+    tokens = directory / "tokens"
     text.write_text("\n".join(pydoc_data.topics.topics.values()))
     tokenize([text], tokens, Options())
     return tokens

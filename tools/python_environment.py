@@ -74,7 +74,8 @@ def ensure_conda_environment(name: str, requirements: str, *, with_project: bool
     --explicit`, without the channel's URL and with SHA-256 checksums. requirements/<requirements>.txt adds the rest.
     """
     layout = Layout.from_environment()
-    conda_lock, pip_lock = REQUIREMENTS / f"conda/{name}.lock", REQUIREMENTS / f"{requirements}.txt"
+    conda_lock = REQUIREMENTS / f"conda/{name}.lock"
+    pip_lock = REQUIREMENTS / f"{requirements}.txt"
     digest = hashlib.sha256(conda_lock.read_bytes() + pip_lock.read_bytes())
     if with_project:
         digest.update(_hash_inputs(requirements, with_project).encode())
@@ -142,7 +143,8 @@ def _hash_inputs(name: str, with_project: bool) -> str:
 
 def _synchronize(venv: Path, name: str, python: str, *, with_project: bool, compile_bytecode: bool) -> None:
     """Make `venv` contain exactly the packages of a lock file, unless its marker says that it already does."""
-    marker, inputs = venv / _MARKER, _hash_inputs(name, with_project)
+    marker = venv / _MARKER
+    inputs = _hash_inputs(name, with_project)
     with locking.exclusive(Layout.from_environment(), f"venv-{inputs[:12]}.lock"):
         if marker.exists() and marker.read_text() == inputs:
             return

@@ -64,7 +64,8 @@ def list_entries() -> Iterator[Entry]:
         module = _load_packages()[path]
         yield Entry(path, module, 2)
         for name in _list_exports(module):
-            definition, methods = module[name], []
+            definition = module[name]
+            methods = []
             if name in PUBLIC_METHODS:
                 definition = _load_packages()[definition.value.canonical_path]  # The class of the object.
                 methods = PUBLIC_METHODS[name].split()
@@ -91,7 +92,8 @@ def list_attributes(entry: Entry) -> list[Any]:
     """
     if not entry.definition.is_class or entry.name in PUBLIC_METHODS:
         return []
-    attributes, constructor = [], entry.definition.members.get("__init__")
+    attributes = []
+    constructor = entry.definition.members.get("__init__")
     for member in _list_members(entry.definition):
         is_set_in_init = constructor is not None and constructor.lineno <= member.lineno <= constructor.endlineno
         if member.is_attribute and (member.docstring or not is_set_in_init):
@@ -138,7 +140,8 @@ def _render_signature(name: str, function: Any) -> str:
     if function.name == "__init__":
         result = ""
     elif any(str(decorator.value) == "contextmanager" for decorator in function.decorators):
-        name, result = f"with {name}", ":"
+        name = f"with {name}"
+        result = ":"
     text = f"{name}({', '.join(parameters)}){result}"
     if len(text) > MAX_SIGNATURE_CHARACTERS:
         text = f"{name}(\n" + "".join(f"    {parameter},\n" for parameter in parameters) + f"){result}"

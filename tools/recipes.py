@@ -14,7 +14,8 @@ from ciuic_api.training.snapshot_layout import SnapshotSpace
 from ciuic_api.training.spec import Training
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "deploy/examples"
-START, END = "<!-- `make gen` writes this table. -->\n", "<!-- End of the table. -->\n"
+START = "<!-- `make gen` writes this table. -->\n"
+END = "<!-- End of the table. -->\n"
 
 
 def _describe_qwen(*sizes: int) -> dict[str, Any]:
@@ -46,7 +47,8 @@ class Recipe:
     def plan(self) -> tuple[Training, int, MemoryBudget]:
         """Return the settings as the trainer resolves them, the number of ranks, and the memory of each rank."""
         spec = self.read_job()["spec"]
-        ranks, limit_bytes = spec["ranksPerNode"], quantity_bytes(spec["resources"]["limits"]["memory"])
+        ranks = spec["ranksPerNode"]
+        limit_bytes = quantity_bytes(spec["resources"]["limits"]["memory"])
         budget = MemoryBudget(host=limit_bytes // ranks, device=self.gpu_gb * 10**9, snapshots=SnapshotSpace())
         training = Training.model_validate(spec["training"]).with_deepspeed_overrides(ranks)
         model = training.model.with_stored_config(CONFIGS[str(training.model.pretrained)])
@@ -65,10 +67,12 @@ RECIPES = (
 def update_table(page: Path, *, is_chinese: bool) -> str:
     """Return the text of a page with a current table."""
     heading = "Recipe | GPUs | Node memory | Estimate per GPU | Estimate on the host | Estimated snapshots"
-    places, root = ("in memory", "on disk"), "../.."
+    places = ("in memory", "on disk")
+    root = "../.."
     if is_chinese:
         heading = "配方 | GPU | 节点内存 | 每卡显存估算 | 主机内存估算 | 快照估算"
-        places, root = ("存于内存", "存于磁盘"), "../../.."
+        places = ("存于内存", "存于磁盘")
+        root = "../../.."
     rows = [heading, " | ".join(["---"] * 6)]
     for recipe in RECIPES:
         training, ranks, budget = recipe.plan()
@@ -87,7 +91,8 @@ def update_table(page: Path, *, is_chinese: bool) -> str:
             f"{layout.buffers} x {_format_gib(ranks * needed.shard)} {places[layout.is_on_disk]}",
         )
         rows.append(" | ".join(cells))
-    text, table = page.read_text(), "".join(f"| {row} |\n" for row in rows)
+    text = page.read_text()
+    table = "".join(f"| {row} |\n" for row in rows)
     return f"{text.partition(START)[0]}{START}\n{table}\n{END}{text.partition(END)[2]}"
 
 

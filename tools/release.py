@@ -120,7 +120,8 @@ def run(
     *command: str | Path, cwd: Path = ROOT, variables: Mapping[str, str] | None = None, capture: bool = False
 ) -> str:
     """Run a command with additional environment variables. With `capture`, return its output instead of showing it."""
-    environment, stdout = {**os.environ, **(variables or {})}, subprocess.PIPE if capture else None
+    environment = {**os.environ, **(variables or {})}
+    stdout = subprocess.PIPE if capture else None
     result = subprocess.run(command, cwd=cwd, env=environment, stdout=stdout, text=True, check=False)
     if result.returncode:
         raise Failure(
@@ -304,7 +305,8 @@ def write_sboms(
     registry: Registry, digests: Mapping[str, str], architectures: Sequence[str], chart: Path, wheel: Path
 ) -> None:
     """Write an SBOM next to the wheel for the chart, the wheel and each architecture of each image."""
-    syft, version = find_program(SYFT), read_version()
+    syft = find_program(SYFT)
+    version = read_version()
 
     def scan(name: str, suffix: str, *source: str) -> None:
         sbom = wheel.with_name(f"{name.replace('/', '-')}{suffix}.spdx.json")
@@ -326,7 +328,8 @@ def write_sboms(
 
 def publish(registry: Registry, version: str, architectures: Sequence[str], *, with_sboms: bool) -> None:
     """Build the chart and the plugin into dist/VERSION, and push them with the indexes of the pushed images."""
-    helm, oras = find_program(binaries.HELM), find_program(ORAS)
+    helm = find_program(binaries.HELM)
+    oras = find_program(ORAS)
     destination = DIST / version
     shutil.rmtree(destination, ignore_errors=True)
     wheel = build_wheel(destination)
@@ -354,7 +357,8 @@ def publish(registry: Registry, version: str, architectures: Sequence[str], *, w
 
 def sign(registry: Registry, directory: Path, options: Sequence[str]) -> None:
     """Sign the digests and the checksums that `publish` has written, and attach the SBOMs. Only cosign is run."""
-    cosign, digests = find_program(COSIGN), json.loads((directory / DIGESTS_FILE).read_text())
+    cosign = find_program(COSIGN)
+    digests = json.loads((directory / DIGESTS_FILE).read_text())
     for name in (*IMAGES.values(), WHEEL_REPOSITORY, CHART_REPOSITORY):
         reference = f"{registry.prefix}/{name}@{digests[name]}"
         sboms = sorted(directory.glob(f"{name.replace('/', '-')}.*spdx.json"))
@@ -370,7 +374,8 @@ def sign(registry: Registry, directory: Path, options: Sequence[str]) -> None:
 
 def release(registry: Registry, steps: Sequence[str] = STEPS) -> None:
     """Check all settings, and then run the given steps of a release."""
-    version, architectures = read_version(), read_architectures()
+    version = read_version()
+    architectures = read_architectures()
     check_tag(os.environ.get("RELEASE_TAG", ""), version)
     key = os.environ.get("SIGN")
     signing_options = select_signing_options(key, registry) if key else None

@@ -162,7 +162,8 @@ def run_all_suites(options: Sequence[str], *, coverage: bool) -> NoReturn:
     """Run each suite in its own process, also after one has failed, and then say which ones failed."""
     if coverage:
         options = ["--coverage", *options]
-    failed, skipped = [], list_impossible_suites(ALL)
+    failed = []
+    skipped = list_impossible_suites(ALL)
     for name in ALL:
         if name in skipped:
             continue

@@ -123,7 +123,8 @@ class Archiver:
         is_new_commit = committed != self._last_commit
         self._last_commit = committed
         with self._changed:
-            attempts, commits = self._pending.attempts, self._pending.checkpoints
+            attempts = self._pending.attempts
+            commits = self._pending.checkpoints
             if samples and report.attempt not in [start.attempt for start in attempts]:
                 restored_step = directive.restore.checkpoint.step if directive.restore else None
                 attempts += (AttemptStart(report.attempt, round(now, 2), restored_step),)
@@ -145,7 +146,8 @@ class Archiver:
 
     @cached_property
     def _constant_summary(self) -> RunSummary:
-        config, job = self._config, self._config.archived_job
+        config = self._config
+        job = self._config.archived_job
         assert job is not None
         spec = redact_document(job.spec)
         words = []
@@ -225,7 +227,9 @@ class Archiver:
                 self._put_segment()
                 config = self._config
                 self._segment = Segment(config.job_uid, config.incarnation, entry.position, entry.attempt, slot)
-                self._lines, self._segment_bytes, self._stored_lines = [], 0, 0
+                self._lines = []
+                self._segment_bytes = 0
+                self._stored_lines = 0
             self._lines.append((entry.time, entry.text))
             self._segment_bytes += len(entry.text) + len("1766811727.123456 \n")
             self._taken.popleft()
@@ -250,7 +254,8 @@ class Archiver:
         self._archive.extend_history(self._config.job_uid, written)
         end = written.samples[-1].time if written.samples else 0.0
         with self._changed:  # More data may have arrived during the write.
-            pending, attempts = self._pending, self._pending.attempts
+            pending = self._pending
+            attempts = self._pending.attempts
             if attempts == written.attempts:
                 attempts = attempts[-1:]
             self._pending = History(

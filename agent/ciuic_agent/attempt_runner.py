@@ -60,7 +60,8 @@ class AttemptRunner:
         marker: AttemptMarker,
         wakeup: Wakeup,
     ) -> None:
-        config, launcher = pod.config, pod.launcher
+        config = pod.config
+        launcher = pod.launcher
         threads = ThreadPoolExecutor(max_workers=4, thread_name_prefix="agent")
         self._pod = pod
         self._checkpoints = checkpoints
@@ -103,7 +104,9 @@ class AttemptRunner:
     def observe(self) -> Facts:
         """Bring the parents and the checkpoint workers up to date, and return the facts for the supervisor's next
         step."""
-        pod, checkpoints, processes = self._pod, self._checkpoints, self.ranks.processes
+        pod = self._pod
+        checkpoints = self._checkpoints
+        processes = self.ranks.processes
         is_released = self._select_survivors()
         self._begin_warm_up()
         is_adopting = self._adoption is not None and self.verified_checkpoints is None
@@ -174,7 +177,8 @@ class AttemptRunner:
 
     def _announce_exits(self) -> None:
         """Tell the checkpoint source when a rank has failed, and how the attempt has ended once no rank is left."""
-        processes, is_stopping = self.ranks.processes, self._pod.is_stopping
+        processes = self.ranks.processes
+        is_stopping = self._pod.is_stopping
         reaped_codes = {rank.reaped_code for rank in processes.members.values()}
         exit_codes = set(self.ranks.get_exit_codes())  # A code is unknown until the rank's last output has been read.
         if any(reaped_codes):
@@ -190,7 +194,8 @@ class AttemptRunner:
 
     def collect_diagnostics(self) -> None:
         """Start collecting diagnostics if the operator has requested them or a rank has failed."""
-        directive, attempt = self._pod.directive, self._pod.local.attempt
+        directive = self._pod.directive
+        attempt = self._pod.local.attempt
         has_ranks = self.ranks.processes.members and not self.ranks.is_starting
         if directive is None or directive.attempt != attempt or not has_ranks:
             return
@@ -260,7 +265,9 @@ class AttemptRunner:
 
         Returns False until those that were given up have exited.
         """
-        parents, directive, local = self.ranks.parents, self._pod.directive, self._pod.local
+        parents = self.ranks.parents
+        directive = self._pod.directive
+        local = self._pod.local
         if parents is None or directive is None:
             return True
         is_waiting = local.started_attempt < local.attempt == directive.attempt
@@ -279,7 +286,9 @@ class AttemptRunner:
     def _begin_attempt(self) -> None:
         """Execute `Adopt`, once all old ranks have exited: reset the pod, and start the adoption and the preflight
         checks."""
-        pod, attempt, directive = self._pod, self._pod.local.attempt, self._pod.directive
+        pod = self._pod
+        attempt = self._pod.local.attempt
+        directive = self._pod.directive
         assert directive is not None
         failure = self.find_failure(time.monotonic())
         after_device_error = is_device_error(failure.signature if failure is not None else "", self.gpus.faults)
@@ -342,7 +351,8 @@ class AttemptRunner:
 
         That needs the job's code and packages, which the adoption prepares.
         """
-        parents, directive = self.ranks.parents, self._pod.directive
+        parents = self.ranks.parents
+        directive = self._pod.directive
         if parents is None or directive is None or self.verified_checkpoints is None or self._pod.is_terminating:
             return
         if directive.attempt == self._pod.local.attempt and parents.should_warm_up(directive):

@@ -12,7 +12,8 @@ from ciuic_api.wire import agent_config
 
 def main(arguments: Sequence[str], environ: Mapping[str, str]) -> str:
     """Inject the fault and return a description of the affected process. Exits with an error message on failure."""
-    fault, rank = Chaos(arguments[0]), int(arguments[1])
+    fault = Chaos(arguments[0])
+    rank = int(arguments[1])
     if not agent_config.decode(environ[agent_config.ENV]).chaos:
         sys.exit("fault injection is disabled in this pod, which was created without the chart value chaos.allowed")
     attempt_dir = find_latest_attempt(environ)

@@ -103,7 +103,8 @@ class CheckpointCoordinator:
             return snapshots, Replicator(pod.config, pod.launcher, may_offer=self._needs_replica), pod.launcher
         # Even without automatic saves, the store may have an automatic save from before they were turned off.
         storage = AutomaticSaveStorage(pod.config, pod.launcher.memory_dir, pod.launcher.disk_dir)
-        loop, group = asyncio.get_running_loop(), PodGroup()
+        loop = asyncio.get_running_loop()
+        group = PodGroup()
 
         def handle_saved() -> None:
             loop.call_soon_threadsafe(self.handle_checkpoint_written)
@@ -238,7 +239,8 @@ class CheckpointCoordinator:
 
     def handle_ranks_starting(self) -> None:
         """Tell the source to expect checkpoints, and pass its variables to the ranks."""
-        pod, directive = self._pod, self._pod.directive
+        pod = self._pod
+        directive = self._pod.directive
         assert directive is not None
         self._ranks_started_at = time.monotonic()
         self.scanner.has_started_ranks = True
@@ -380,5 +382,6 @@ def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:
         store = open_store(config)
     except StoreRejectedError as error:
         return None, str(error)
-    key, job_uid = pod.config.compatibility_key, pod.config.job_uid
+    key = pod.config.compatibility_key
+    job_uid = pod.config.job_uid
     return CheckpointRepository(store, config.prefix, compatibility_key=key, job_uid=job_uid), ""

@@ -62,7 +62,9 @@ class Backlog:
 
     def take(self) -> deque[Entry]:
         with self._lock:
-            entries, self._entries, self._size_bytes = self._entries, deque(), 0
+            entries = self._entries
+            self._entries = deque()
+            self._size_bytes = 0
             return entries
 
 
@@ -81,7 +83,8 @@ class _LogWriter:
         self._next = Position(time.time_ns() // 1_000_000, 0)
         self._marked: tuple[int, int] | None = None
         """The line number and attempt of the last marker, or None if the next line needs one."""
-        self.attempt, self.slot = 0, SPARE
+        self.attempt = 0
+        self.slot = SPARE
         self.backlog: Backlog | None = None
 
     def put(self, text: bytes, *, block: bool) -> None:
@@ -167,7 +170,8 @@ def keep_backlog() -> Backlog:
 
 def label_lines(attempt: int, slot: int) -> None:
     """Set the attempt and the slot to which the following lines belong."""
-    _LOG.attempt, _LOG.slot = attempt, slot
+    _LOG.attempt = attempt
+    _LOG.slot = slot
 
 
 def write_line(line: bytes) -> None:

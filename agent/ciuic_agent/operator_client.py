@@ -46,7 +46,8 @@ CONNECT_SECONDS = 10.0
 ADMISSION_SECONDS = 35.0
 """The operator has this long to accept a connection, because the API server must verify the token first."""
 CLOSE_SECONDS = 1.0
-PING_AFTER_SECONDS, PONG_SECONDS = 10.0, 5.0
+PING_AFTER_SECONDS = 10.0
+PONG_SECONDS = 5.0
 """The agent pings an operator that has been silent for this long, or for longer than the agent may be quiet."""
 TCP_OPTIONS = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 5}
 """The kernel notices within 15 s that the operator's node is lost, also while the agent is quiet."""

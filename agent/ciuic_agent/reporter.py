@@ -47,7 +47,9 @@ class Reporter:
 
     def build_report(self) -> Report:
         """Return the complete current state of this pod, with the next sequence number."""
-        pod, runner, checkpoints = self._pod, self._runner, self._checkpoints
+        pod = self._pod
+        runner = self._runner
+        checkpoints = self._checkpoints
         ranks = runner.ranks
         self._sequence += 1
         now = time.monotonic()
@@ -114,7 +116,8 @@ class Reporter:
 
     def poll_urgent_change(self) -> bool:
         """Return whether anything that must be reported immediately has changed since the last call."""
-        runner, ranks = self._runner, self._runner.ranks
+        runner = self._runner
+        ranks = self._runner.ranks
         previous = self._urgent_state
         self._urgent_state = (
             self._pod.local,
@@ -192,7 +195,8 @@ class Reporter:
 
     def _list_local_checkpoints(self) -> tuple[CheckpointId, ...]:
         """Return the pod's checkpoints: the verified ones between attempts, otherwise all that the source lists."""
-        verified, received = self._runner.verified_checkpoints, self._checkpoints.handoff.received
+        verified = self._runner.verified_checkpoints
+        received = self._checkpoints.handoff.received
         if received and not self._pod.local.started_attempt:
             # The pod may still have been a spare, with no memory tier of its own, when it ran its checks.
             return tuple(sorted({*received, *(verified or ())}, reverse=True))
@@ -202,7 +206,8 @@ class Reporter:
         return self._checkpoints.source.list_local()
 
     def _detect_transport(self, states: tuple[RankState, ...]) -> TransportUse | None:
-        config, runner = self._pod.config, self._runner
+        config = self._pod.config
+        runner = self._runner
         if not states or self._pod.launcher.nodes == 1 or not has_detectable_transport(config):
             return None
         transport = runner.ranks.transport.detect(max(state.step for state in states))

@@ -103,7 +103,8 @@ class BackgroundCall(Generic[Result]):
         """Return the result of a finished call once, or raise its exception. Returns None if there is none."""
         if self._future is None or not self._future.done():
             return None
-        future, self._future = self._future, None
+        future = self._future
+        self._future = None
         return future.result()
 
 

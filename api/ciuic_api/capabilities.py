@@ -26,7 +26,8 @@ class Capabilities:
 
 def read_capabilities(spec: Mapping[str, Any]) -> Capabilities:
     """Return the capabilities of a spec in JSON form, which does not have to be valid."""
-    has_command, checkpoint = "command" in spec, spec.get("checkpoint")
+    has_command = "command" in spec
+    checkpoint = spec.get("checkpoint")
     return Capabilities(
         has_managed_loop=not has_command,
         has_store="path" in (checkpoint or {}),

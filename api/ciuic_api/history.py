@@ -84,7 +84,8 @@ class Sampler:
         samples = self._sample_logged_losses(now, report, origin)
         if report.metrics is None:
             return samples
-        previous, metrics = self.metrics, shift_step(report.metrics, report, origin)
+        previous = self.metrics
+        metrics = shift_step(report.metrics, report, origin)
         if metrics == previous:
             return samples
         self.metrics = metrics
@@ -129,7 +130,8 @@ def downsample(samples: Sequence[S], limit: int) -> list[S]:
     if len(samples) <= limit:
         return list(samples)
     recent_count = limit // 6
-    older, recent = samples[:-recent_count], samples[-recent_count:]
+    older = samples[:-recent_count]
+    recent = samples[-recent_count:]
     return [*map(_merge_samples, _group_samples(older, limit)), *recent]
 
 
@@ -139,7 +141,8 @@ def _group_samples(samples: Sequence[S], limit: int) -> list[list[S]]:
     max_weight = sum(sample.count for sample in samples) / (limit // 3)
     attempts = sorted({sample.attempt for sample in samples})
     separate_attempts = set(attempts[-(limit // 12) :])
-    groups, weight = [[samples[0]]], samples[0].count
+    groups = [[samples[0]]]
+    weight = samples[0].count
     for previous, sample in itertools.pairwise(samples):
         begins_attempt = sample.attempt != previous.attempt and sample.attempt in separate_attempts
         if begins_attempt:
@@ -157,7 +160,8 @@ def _merge_samples(group: Sequence[Any]) -> Any:
 
     It has the time, the attempt and the step of the last one.
     """
-    last, counts = group[-1], [sample.count for sample in group]
+    last = group[-1]
+    counts = [sample.count for sample in group]
     if len(group) == 1:
         return last
     if isinstance(last, GpuSample):

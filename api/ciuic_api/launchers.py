@@ -44,7 +44,8 @@ def find_launcher(command: Sequence[str]) -> str | None:
     """Return the launcher that a command runs directly or through `sh -c`, or None. Script files are not read."""
     for words in _list_simple_commands(command):
         remaining = dropwhile(_is_wrapper, words)
-        program, subcommand = _get_basename(next(remaining, "")), next(remaining, "")
+        program = _get_basename(next(remaining, ""))
+        subcommand = next(remaining, "")
         for name in (program, f"{program} {subcommand}"):
             if name in LAUNCHERS and subcommand not in ("--help", "-h", "--version"):
                 return name

@@ -17,7 +17,9 @@ from typing import Any
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
-PYPROJECT, SETUP_SCRIPT, LOCK_FILE = "pyproject.toml", "setup.py", "uv.lock"
+PYPROJECT = "pyproject.toml"
+SETUP_SCRIPT = "setup.py"
+LOCK_FILE = "uv.lock"
 REPLACE_TORCH = "# deepseekjob: replace-torch"
 """This comment in the file allows pip to replace the image's PyTorch."""
 
@@ -93,7 +95,9 @@ def is_project(path: str) -> bool:
 def find_uv_calls(root: Path, command: Sequence[str]) -> list[str]:
     """Return the calls of uv in a command and in the shell scripts below `root` that it names, also through other
     scripts."""
-    texts, seen, calls = [" ".join(command)], set(), []
+    texts = [" ".join(command)]
+    seen = set()
+    calls = []
     for text in texts:
         text = re.sub(r"(?m)^\s*#.*", "", text).replace("\\\n", " ")
         calls += _UV_CALL.findall(text)
@@ -151,7 +155,8 @@ class PythonProject:
 
     def list_group_requirements(self, names: Iterable[str]) -> list[str]:
         """Return the requirements of the dependency groups among `names`, and of the groups that these include."""
-        pending, lines = [name for name in names if name not in self.extras], []
+        pending = [name for name in names if name not in self.extras]
+        lines = []
         for name in pending:
             for entry in self.groups.get(name, ()):
                 if isinstance(entry, str):

@@ -144,7 +144,8 @@ def format_field_path(parts: Iterable[int | str]) -> str:
 
 def describe_invalid_field(problem: Mapping[str, Any], *parents: str) -> str:
     """Describe an entry of `ValidationError.errors()` with its field and value. `parents` is the path of the model."""
-    field, detail = format_field_path((*parents, *problem["loc"])), str(problem["msg"]).removeprefix("Value error, ")
+    field = format_field_path((*parents, *problem["loc"]))
+    detail = str(problem["msg"]).removeprefix("Value error, ")
     if not field:
         return detail
     if problem["type"] == "missing":

@@ -56,7 +56,9 @@ class Signature:
     remedy."""
 
 
-_CUDA_RULE, _NCCL_RULE, _ASCEND_RULE = "cuda-fatal", "nccl-aborted", "ascend-fatal"
+_CUDA_RULE = "cuda-fatal"
+_NCCL_RULE = "nccl-aborted"
+_ASCEND_RULE = "ascend-fatal"
 _RESET_GPU = Text("Reset the GPU (nvidia-smi -r).", "请重置该 GPU（nvidia-smi -r）。")
 
 # The driver and the node's services

@@ -14,7 +14,8 @@ from tests.support import ROOT
 from tools.localcluster import binaries, builds, go_build, images
 from tools.localcluster.layout import Layout
 
-JOBSET, TRAINER = ("sigs.k8s.io/jobset", "0.12.0"), ("github.com/kubeflow/trainer/v2", "2.2.0")
+JOBSET = ("sigs.k8s.io/jobset", "0.12.0")
+TRAINER = ("github.com/kubeflow/trainer/v2", "2.2.0")
 PROGRAMS = {
     "jobset": go_build.Target("jobset", JOBSET[1], (JOBSET[0],)),
     "trainer": go_build.Target("trainer", TRAINER[1], (f"{TRAINER[0]}/cmd/trainer-controller-manager",)),
@@ -42,7 +43,8 @@ class Installation(ExitStack):
     def install(self, name: str) -> None:
         if name in self._names:
             return
-        program, (module, chart, values) = PROGRAMS[name], CHARTS[name]
+        program = PROGRAMS[name]
+        (module, chart, values) = CHARTS[name]
         context = binaries.install(Layout.from_environment(), program)
         _build_image(f"comparison/{name}:dev", context, DOCKERFILE.format(program=program.outputs[0]))
         self.callback(_remove, name)

@@ -33,18 +33,23 @@ from tools.processes.api_client import reader
 SECOND_NODE = Node(2)
 TAINT = "comparison/reserved:NoSchedule"
 INDEX_LABELS = (LABEL_SLOT, "apps.kubernetes.io/pod-index", "batch.kubernetes.io/job-completion-index")
-START_SECONDS, RECOVERY_SECONDS = 90 * PATIENCE, 120 * PATIENCE
+START_SECONDS = 90 * PATIENCE
+RECOVERY_SECONDS = 120 * PATIENCE
 POLL_SECONDS = 0.02
 MIN_TRAINING_STEPS = 20
-IDLE_SECONDS, IDLE_CORES, MAX_SETTLE_SECONDS = 1.5, 0.2, 25 * PATIENCE
+IDLE_SECONDS = 1.5
+IDLE_CORES = 0.2
+MAX_SETTLE_SECONDS = 25 * PATIENCE
 
 
 class Job:
     """A running job in a namespace of its own."""
 
     def __init__(self, workload: Workload, deadline: float, cleanup: ExitStack) -> None:
-        self.workload, self.namespace = workload, f"comparison-{uuid.uuid4().hex[:8]}"
-        self._deadline, self._cleanup = deadline, cleanup
+        self.workload = workload
+        self.namespace = f"comparison-{uuid.uuid4().hex[:8]}"
+        self._deadline = deadline
+        self._cleanup = cleanup
         self._resumed_step = 0
 
     def wait(self, condition: Callable[[], object], seconds: float, pause: float = POLL_SECONDS) -> bool:
@@ -176,9 +181,11 @@ class Job:
 
         if not self.wait(has_ended, RECOVERY_SECONDS):
             return Recovery(fault=fault, waited_seconds=time.time() - began)
-        ended, steps = time.time(), self.workload.steps
+        ended = time.time()
+        steps = self.workload.steps
         self.workload.read_log()
-        last, count = steps[-1], len(steps)
+        last = steps[-1]
+        count = len(steps)
         detection = ended - max(began, last.at)
 
         def has_stepped() -> bool:
@@ -302,7 +309,8 @@ def measure_scheme(scheme: Scheme, sample: Sample, deadline: float, log: Path) -
             while pending:
                 job.train()
                 pause_seconds = job.wait_for_automatic_saves(saves)
-                sample.automatic_save_seconds, saves = sample.automatic_save_seconds or pause_seconds, 1
+                sample.automatic_save_seconds = sample.automatic_save_seconds or pause_seconds
+                saves = 1
                 job.settle(scheme.spares)
                 recovery = job.measure(pending.pop(0))
                 sample.recoveries.append(recovery)

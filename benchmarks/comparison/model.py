@@ -18,8 +18,11 @@ LOAD_RATE = 1.0
 """The speed at which each rank loads its state, from the shared volume or from memory."""
 NEW_POD_SECONDS = 30
 CRASH_DETECTION_SECONDS = 5
-OUR_NODE_DETECTION_SECONDS, PEER_NODE_DETECTION_SECONDS = 12, 60
-PEER_STAGING_RATE, PEER_COPY_RATE, PEER_PLANNING_SHARE = 10.0, 5.0, 0.2
+OUR_NODE_DETECTION_SECONDS = 12
+PEER_NODE_DETECTION_SECONDS = 60
+PEER_STAGING_RATE = 10.0
+PEER_COPY_RATE = 5.0
+PEER_PLANNING_SHARE = 0.2
 """The best peer copies into pinned memory, replicates without TLS, and reuses the plan of its last save."""
 SUDDEN_SHARE = 2 / 3
 """Crashes, lost nodes and drains are equally frequent, and only a drain leaves time to save."""
@@ -177,7 +180,8 @@ def model_best_peer(job: Job, rates: Rates, failure_seconds: float) -> Outcome:
     pause = planning + job.rank_gb / PEER_STAGING_RATE
     interval = math.sqrt(2 * pause * failure_seconds / SUDDEN_SHARE)
     saves = MemorySaves(pause, interval, OWN_SAVE_GAP * interval)
-    copy, start = job.pod_gb / PEER_COPY_RATE, job.import_seconds + job.warm_start_seconds
+    copy = job.pod_gb / PEER_COPY_RATE
+    start = job.import_seconds + job.warm_start_seconds
     crash = CRASH_DETECTION_SECONDS + start + saves.repeated_seconds
     # The replica is one copy behind, and the new pod fetches it.
     lost_node = PEER_NODE_DETECTION_SECONDS + start + saves.repeated_seconds + saves.newest_share * 2 * copy
@@ -197,7 +201,8 @@ def plan_automatic_saves(job: Job, rates: Rates, failure_seconds: float) -> Memo
 def model_deepseekjob(job: Job, rates: Rates, failure_seconds: float, *, has_spare: bool = False) -> Outcome:
     """Surviving pods and spares start warm. Each byte between two pods moves at the measured rate."""
     saves = plan_automatic_saves(job, rates, failure_seconds)
-    copy, foreign = job.pod_gb / rates.peer, job.foreign_gb / rates.peer
+    copy = job.pod_gb / rates.peer
+    foreign = job.foreign_gb / rates.peer
     replacement = 0 if has_spare else NEW_POD_SECONDS + job.import_seconds
     resume = job.warm_start_seconds + saves.repeated_seconds + saves.newest_share * foreign
     crash = CRASH_DETECTION_SECONDS + resume

@@ -15,7 +15,9 @@ from ciuic_operator.planner.checkpoints.requests import GPU_SECONDS_PER_FAILURE
 from tests.support import ROOT, benchmark_report
 
 RECORD = ROOT / "docs/measurements/comparison.json"
-OURS, WITH_SPARE, TORCHRUN = "deepseekjob", "deepseekjob-spare", "torchrun"
+OURS = "deepseekjob"
+WITH_SPARE = "deepseekjob-spare"
+TORCHRUN = "torchrun"
 TITLES = {
     OURS: "DeepSeekJob",
     WITH_SPARE: "DeepSeekJob with a spare",
@@ -201,7 +203,8 @@ def render_model_targets(cases: Sequence[Case]) -> str:
 
 
 def render_model(rates: Rates) -> str:
-    cases, rows = list(list_cases(rates)), []
+    cases = list(list_cases(rates))
+    rows = []
     for case in cases:
         saves = model.plan_automatic_saves(case.job, rates, case.failure_seconds)
         interval = f"{saves.interval_seconds / 60:.0f} min" if saves.count else "none"

@@ -73,7 +73,8 @@ def train() -> None:
     model.get_submodule(inputs.frozen_module).requires_grad_(False)
 
     def split_into_blocks(batch: dict[str, Any]) -> dict[str, Any]:
-        tokens, size = tokenizer("\n".join(batch["text"]))["input_ids"], inputs.block_size
+        tokens = tokenizer("\n".join(batch["text"]))["input_ids"]
+        size = inputs.block_size
         blocks = [tokens[start : start + size] for start in range(0, len(tokens) - size + 1, size)]
         return {"input_ids": blocks, "labels": blocks}
 

@@ -100,7 +100,8 @@ def build_torchrun(workload: Workload) -> list[Resource]:
 
 
 def build_nvrx(workload: Workload) -> list[Resource]:
-    venv, packages = environments.install("ft-launcher"), install_megatron()
+    venv = environments.install("ft-launcher")
+    packages = install_megatron()
     # The launcher's progress check needs a script that reports its iterations.
     options = (*ELASTIC, *C10D, "--ft-max-no-progress-cycles=0")
     launcher = (f"{venv}/bin/python", "-m", "nvidia_resiliency_ext.fault_tolerance.launcher", *options)

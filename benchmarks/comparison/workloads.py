@@ -16,10 +16,13 @@ from tests.support.cluster.training_nodes import IMAGE
 
 SHARED = Path("/var/tmp/deepseekjob-comparison")
 """The volume that all pods share. It has the same path on the host."""
-MODEL, OUTPUT, METRICS = SHARED / "model", SHARED / "output", SHARED / "metrics"
+MODEL = SHARED / "model"
+OUTPUT = SHARED / "output"
+METRICS = SHARED / "metrics"
 SAVE_STEP = 10
 """The only step that the script saves by itself, so that no fault interrupts such a save."""
-WIDTH, POSITIONS = 32, 2**23
+WIDTH = 32
+POSITIONS = 2**23
 """The table of position embeddings has 1 GiB. It is frozen and a step reads few of its rows, so steps stay cheap."""
 
 

@@ -67,7 +67,8 @@ async def check_framework(api: api_server.ApiServer, s3: S3Server, directory: Pa
     inputs = directory / f"{framework.name}-inputs"
     inputs.mkdir()
     program = await asyncio.to_thread(framework.prepare, inputs)
-    results, run = [], run_interruptions if framework.is_interrupted else run_scenario
+    results = []
+    run = run_interruptions if framework.is_interrupted else run_scenario
     try:
         async for result in run(api, s3, directory, framework, program):
             print(f"{framework.name}: {result}", flush=True)

@@ -71,7 +71,9 @@ class Run:
     """One job, with its pods and the control directory of `site/sitecustomize.py`."""
 
     def __init__(self, job: LiveJob, pods: Pods, control: Path) -> None:
-        self.job, self.pods, self.control = job, pods, control
+        self.job = job
+        self.pods = pods
+        self.control = control
         self._restored_steps = {1: 0}
         self.outcomes: dict[int, str] = {}
         """Whether the state of each resumed attempt was verified or only loaded."""

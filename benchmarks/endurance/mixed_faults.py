@@ -111,7 +111,8 @@ class Observations:
     sizes_bytes: dict[str, list[int]] = field(default_factory=dict)
 
     def record_recovery(self, fault: Fault, seconds: float, status: dict[str, Any]) -> None:
-        resume, failure = status["resume"], status["failureHistory"][-1]
+        resume = status["resume"]
+        failure = status["failureHistory"][-1]
         self.recoveries.append(Recovery(fault, seconds, resume["outcome"], failure.get("lostSteps", 0)))
         print(
             f"  {failure['reason']}, then {resume['outcome']} after {seconds:.0f} s. {resume.get('cause', '')}",

@@ -67,7 +67,8 @@ RECOVERY_SECONDS = 300
 
 
 def inject(job: jobs.TrainingJob, case: Case) -> Injection:
-    attempt, uids = int(job.status()["attempt"]), job.uids()
+    attempt = int(job.status()["attempt"])
+    uids = job.uids()
     last = attempt + case.restarts - 1
     try:
         at, slot = case.inject(job)
@@ -79,7 +80,8 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
     if (warning := case.warning) is not None:
         status = job.wait(f"{warning} is reported", lambda status: warning in get_warnings(status), RECOVERY_SECONDS)
         assert at is not None
-        seen, message = time.time() - at, get_warnings(status)[warning]
+        seen = time.time() - at
+        message = get_warnings(status)[warning]
         make_injector(Chaos.KILL)(job)  # Restarting the rank clears the fault.
         job.wait(
             "the warning clears",
@@ -89,7 +91,8 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
         blamed = slot if job.pod_name(RANK) in message else None
         return replace(base, blamed=blamed, detected=round(seen, 3), wrong=int(status["attempt"]) - attempt)
     entries = [item for item in status["failureHistory"] if attempt <= item["attempt"] <= last]
-    first, stages = entries[0], _stages(entries[-1])
+    first = entries[0]
+    stages = _stages(entries[-1])
     injected_at = at or parse_timestamp(first["failedAt"])
     decided_at = parse_timestamp(first["failedAt"]) + sum(_stages(first)[:2])
     last_failed_at = parse_timestamp(entries[-1]["failedAt"])
@@ -110,7 +113,9 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
 
 def inject_outage(job: jobs.TrainingJob, outage: Outage) -> Injection:
     """Inject an outage and observe the job until it reports new steps afterward."""
-    attempt, uids, warning = int(job.status()["attempt"]), job.uids(), outage.warning
+    attempt = int(job.status()["attempt"])
+    uids = job.uids()
+    warning = outage.warning
 
     def is_noticed(status: dict[str, Any]) -> bool:
         return warning in get_warnings(status) or int(status["attempt"]) > attempt

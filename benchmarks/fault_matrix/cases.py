@@ -194,7 +194,8 @@ def killed_with_a_damaged_shard(job: jobs.TrainingJob) -> InjectedFault:
 
 
 def pods_partitioned(job: jobs.TrainingJob, *packets: str) -> InjectedFault:
-    attempt, pods = int(job.status()["attempt"]), job.pods()
+    attempt = int(job.status()["attempt"])
+    pods = job.pods()
     now = time.time()
     with partition_pods(pods[0]["status"]["podIP"], pods[1]["status"]["podIP"], *packets):
         job.wait("a restart", lambda status: int(status["attempt"]) > attempt)

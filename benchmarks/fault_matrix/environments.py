@@ -79,8 +79,10 @@ def fake_gpus() -> Iterator[SpecFields]:
     reset_gpus()
     with training_nodes() as node_fields:
         spec = jobs.counting("target", "", steps=10_000_000, image=node_fields["image"])["spec"]
-        pod, training_pod = spec["podTemplate"]["spec"], node_fields["podTemplate"]["spec"]
-        (container,), (with_torch,) = pod["containers"], training_pod["containers"]
+        pod = spec["podTemplate"]["spec"]
+        training_pod = node_fields["podTemplate"]["spec"]
+        (container,) = pod["containers"]
+        (with_torch,) = training_pod["containers"]
         pod["affinity"] = training_pod["affinity"]
         pod["volumes"] += [*training_pod["volumes"], {"name": "fakes", "hostPath": {"path": str(FAKES_DIR)}}]
         container["volumeMounts"] += [*with_torch["volumeMounts"], {"name": "fakes", "mountPath": "/fakes"}]

@@ -103,10 +103,8 @@ def describe_missed_targets(case: Case | Outage, samples: list[Injection]) -> st
         "no wrong action": any(injection.wrong for injection in samples),
     }
     if isinstance(case, Case) and case.warning is None:
-        seen, running = (
-            p95([injection.detected for injection in samples]),
-            p95([injection.running for injection in samples]),
-        )
+        seen = p95([injection.detected for injection in samples])
+        running = p95([injection.running for injection in samples])
         late[f"detection within {case.detection_target_seconds:g} s"] = seen > case.detection_target_seconds
         late[f"restart within {RUNNING_SECONDS:g} s"] = running > RUNNING_SECONDS and not case.waits
         for tier, seconds in NEXT_STEP_SECONDS.items() if case.kills else ():

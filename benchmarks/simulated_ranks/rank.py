@@ -25,8 +25,10 @@ from ciuic_trainer.model.precision import PrecisionChoice
 CPU = Device(torch.device("cpu"), torch.cpu, "gloo")
 LARGE_ELEMENTS = 40_000
 """Operations on more floating-point elements than this are not computed when memory is measured."""
-WARM_UP_STEPS, TIMED_STEPS = 2, 3
-_M_MMAP_THRESHOLD, _PR_SET_THP_DISABLE = -3, 41
+WARM_UP_STEPS = 2
+TIMED_STEPS = 3
+_M_MMAP_THRESHOLD = -3
+_PR_SET_THP_DISABLE = 41
 
 
 def measure_host_seconds(fields: dict[str, Any], ranks: int, stock_loops: bool) -> float:
@@ -136,7 +138,8 @@ class _AllocationTracker(TorchDispatchMode):
         self._sizes: dict[int, int] = {}
 
     def __torch_dispatch__(self, operation: Any, _types: Any, arguments: Any = (), options: Any = None) -> Any:
-        options, name = options or {}, operation.__name__.partition(".")[0]
+        options = options or {}
+        name = operation.__name__.partition(".")[0]
         if operation.is_view or operation.namespace != "aten" or name in ("_unsafe_view", "set_"):
             return operation(*arguments, **options)
         inputs = [leaf for leaf in tree_leaves((arguments, options)) if torch.is_tensor(leaf)]

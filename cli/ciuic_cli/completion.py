@@ -69,11 +69,13 @@ def _get_options(command: Any) -> dict[str, Any]:
 def _parse_words(command: Any, words: Sequence[str]) -> tuple[Any, dict[str, str], int, Any]:
     """Return the subcommand, its option values by name, its number of arguments, and the option that awaits a value."""
     values: dict[str, str] = {}
-    position, pending = 0, None
+    position = 0
+    pending = None
     for word in words:
         flag, separator, value = word.partition("=")
         if pending is not None:
-            values[pending.name], pending = word, None
+            values[pending.name] = word
+            pending = None
         elif (option := _get_options(command).get(flag)) is not None:
             if separator:
                 values[option.name] = value

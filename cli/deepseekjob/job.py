@@ -127,7 +127,8 @@ class Job:
                     break
             ```
         """
-        operator, started_at = OperatorMonitor(self.cluster), time.monotonic()
+        operator = OperatorMonitor(self.cluster)
+        started_at = time.monotonic()
         answered_at = started_at
         while True:
             operator.report_change()

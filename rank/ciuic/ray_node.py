@@ -29,15 +29,19 @@ from ciuic.ipc import ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.system import cgroup_memory
 
-OPTIONS_ENV, HEAD_OPTIONS_ENV = "RAY_START_OPTIONS", "RAY_HEAD_OPTIONS"
+OPTIONS_ENV = "RAY_START_OPTIONS"
+HEAD_OPTIONS_ENV = "RAY_HEAD_OPTIONS"
 """The user's options for `ray start`, in all pods and in the first. They follow ours, so they take precedence."""
 TIMEOUT_ENV = "RAY_JOIN_TIMEOUT_SECONDS"
 DEFAULT_TIMEOUT_SECONDS = 1800
 """Each pod starts its node when it has restored its part of the checkpoint, which takes longer in a new pod."""
-POLL_SECONDS, LOG_INTERVAL_SECONDS = 0.2, 30.0
-SHM_SHARE, MEMORY_SHARE = 0.5, 0.3
+POLL_SECONDS = 0.2
+LOG_INTERVAL_SECONDS = 30.0
+SHM_SHARE = 0.5
+MEMORY_SHARE = 0.3
 """The object store gets at most these shares of /dev/shm, which NCCL also needs, and of the container's memory."""
-MIN_OBJECT_STORE_BYTES, MAX_OBJECT_STORE_BYTES = 80 * 2**20, 200 * 10**9
+MIN_OBJECT_STORE_BYTES = 80 * 2**20
+MAX_OBJECT_STORE_BYTES = 200 * 10**9
 NOT_FOUND_EXIT_CODE = 127
 WAIT_OPTION = "--wait-for-nodes"
 

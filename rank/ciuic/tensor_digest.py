@@ -37,7 +37,8 @@ def compute_digest(flat: Any, segments: Sequence[Segment]) -> int:
     step = _CPU_CHUNK if flat.device.type == "cpu" else _CHUNK
     indices = torch.arange(min(step, max((segment.size for segment in segments), default=0)), device=flat.device)
     scratch = torch.empty_like(indices)
-    sums, factors = [], []
+    sums = []
+    factors = []
     for segment in segments:
         name_factor = zlib.crc32(segment.name.encode()) | 1
         for low in range(0, segment.size, step):

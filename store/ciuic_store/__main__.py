@@ -103,7 +103,8 @@ def fork_run(options: argparse.Namespace) -> None:
 
 
 def _copy_checkpoint(run: CheckpointRepository, manifest: Manifest, options: argparse.Namespace) -> None:
-    checkpoint, config = manifest.checkpoint, locate_url(options, options.destination)
+    checkpoint = manifest.checkpoint
+    config = locate_url(options, options.destination)
     target = CheckpointRepository(
         open_store(config),
         config.prefix,

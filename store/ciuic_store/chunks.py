@@ -87,7 +87,8 @@ class ChunkWriter:
             lambda pieces: self._upload_chunk(local, pieces, is_needed), _group(missing), CONCURRENT_CHUNKS
         )
 
-        files, self.changed = {}, []
+        files = {}
+        self.changed = []
         for name, entry in part.files.items():
             path = Path(part.root, name)
             stored = self._locate(path, entry)
@@ -148,7 +149,8 @@ class ChunkWriter:
     def _upload_pack(
         self, local: LocalPart, chunk: str, pieces: list[tuple[str, _Piece]], is_needed: Callable[[], bool]
     ) -> None:
-        pack, packed = bytearray(), {}
+        pack = bytearray()
+        packed = {}
         for name, piece in pieces:
             with suppress(FileChangedError):  # `upload` notices what is missing.
                 data = local.read_file(name, piece.span)
@@ -172,13 +174,15 @@ def _get_crc32s(entry: FileEntry, span: range) -> tuple[int, ...]:
 def _group(pieces: Iterable[tuple[str, _Piece]]) -> list[list[tuple[str, _Piece]]]:
     """Return the pieces of each chunk: a large one alone, or small ones up to the size of a block."""
     groups: list[list[tuple[str, _Piece]]] = []
-    pack, pack_bytes = list[tuple[str, _Piece]](), BLOCK_BYTES
+    pack = list[tuple[str, _Piece]]()
+    pack_bytes = BLOCK_BYTES
     for name, piece in pieces:
         if len(piece.span) > MAX_PACKED_BYTES:
             groups.append([(name, piece)])
             continue
         if pack_bytes + len(piece.span) > BLOCK_BYTES:
-            pack, pack_bytes = [], 0
+            pack = []
+            pack_bytes = 0
             groups.append(pack)
         pack.append((name, piece))
         pack_bytes += len(piece.span)

@@ -44,7 +44,8 @@ def write_files(
     safe = _select_safe_files(files)
     for file in safe:
         _check_path(destination, file.name, force=force)
-    is_canceled, changed = threading.Event(), set[str]()
+    is_canceled = threading.Event()
+    changed = set[str]()
 
     def write(file: StoredFile) -> None:
         path = destination / file.name

@@ -32,7 +32,8 @@ class Location:
 
     def __init__(self, reader: ShardReader, rank: int, part: CheckpointPart | None = None) -> None:
         """Read the index, which is shard `rank` of the reader, unless `part` is given."""
-        self._reader, self._rank = reader, rank
+        self._reader = reader
+        self._rank = rank
         if part is None:
             if not reader.manifest.has_files:
                 raise DamagedCheckpointError("it was not saved from a checkpoint directory")
@@ -70,7 +71,8 @@ class Location:
         return self.read([Block(name, span) for span in list_blocks(self.part.files[name].version.size_bytes)])
 
     def _locate(self, block: Block) -> tuple[str, range]:
-        reader, start = self._reader, block.span.start
+        reader = self._reader
+        start = block.span.start
         if reader.chunk_key is None:
             start += self._offsets[block.name]
             return reader.key(self._rank), range(start, start + len(block.span))
@@ -82,7 +84,8 @@ class Location:
 
     def _verify(self, block: Block, data: memoryview) -> memoryview:
         """A file that was never uploaded has no checksums. Its pod checks its version after each read instead."""
-        crc32s, number = self.part.files[block.name].crc32s, block.span.start // BLOCK_BYTES
+        crc32s = self.part.files[block.name].crc32s
+        number = block.span.start // BLOCK_BYTES
         crc32 = crc32s[number] if number < len(crc32s) else None
         return self._reader.verify(f"its file {block.name}", self._locate(block), data, crc32)
 
@@ -132,7 +135,8 @@ class Fetcher:
 
     def replace_part(self, slot: int, location: Location) -> None:
         """Read a slot's files only from this location."""
-        self._parts[slot], self._replaced[slot] = location.part, location
+        self._parts[slot] = location.part
+        self._replaced[slot] = location
 
     def download(self, downloads: Iterable[Download]) -> None:
         """Write the blocks that contain the wanted bytes. No block is written to a target twice; see `forget`."""
@@ -219,6 +223,7 @@ def list_saved_files(reader: ShardReader, least_kind: SaveKind = SaveKind.FRAMEW
         prefix = ""
     files = []
     for name, location in found.items():
-        version, read = location.part.files[name].version, partial(location.read_file, name)
+        version = location.part.files[name].version
+        read = partial(location.read_file, name)
         files.append(StoredFile(name.removeprefix(prefix).lstrip("/"), version.size_bytes, read, version.link))
     return files

@@ -262,7 +262,9 @@ class LocalPart:
 
     def __init__(self, part: CheckpointPart, slot: int, locate: Callable[[str], tuple[Path, FileVersion]]) -> None:
         """`locate` returns the path from which a file is read, and the version that it must have there."""
-        self.part, self.slot, self.locate = part, slot, locate
+        self.part = part
+        self.slot = slot
+        self.locate = locate
 
     @cached_property
     def shard(self) -> ShardObject:
@@ -300,10 +302,12 @@ class LocalPart:
         names, offsets = self._layout
         if span.start < offsets[0]:
             return self.shard.body.read_range(span)
-        pieces, position = [], span.start
+        pieces = []
+        position = span.start
         while position < min(span.stop, offsets[-1]):
             number = bisect.bisect_right(offsets, position) - 1
-            start, end = offsets[number], min(span.stop, offsets[number + 1])
+            start = offsets[number]
+            end = min(span.stop, offsets[number + 1])
             try:
                 pieces.append(self.read_file(names[number], range(position - start, end - start)))
             except FileChangedError as error:

@@ -593,7 +593,8 @@ class CheckpointRepository:
         kind: PinKind | None = None,
     ) -> str:
         """Keep a checkpoint from being deleted, and return the key of the pin. Raises PinRefusedError or StoreError."""
-        checkpoint, name = manifest.checkpoint, self._locate(manifest.checkpoint)
+        checkpoint = manifest.checkpoint
+        name = self._locate(manifest.checkpoint)
         pin = Pin(checkpoint=checkpoint, user=user, reason=reason, kind=kind, expires=expires)
         key = self.pins.add(pin)
         try:
@@ -608,7 +609,8 @@ class CheckpointRepository:
         """List what retention needs to know. Checkpoints that were committed before `old_before` count as old."""
         uploaded = self._list_uploaded()  # This comes first, or a checkpoint could look incomplete after its commit.
         times = self.list_commit_times()
-        known, traits = self._traits or {}, {}
+        known = self._traits or {}
+        traits = {}
         for checkpoint in times:
             if checkpoint in known and not known[checkpoint].is_damaged:
                 traits[checkpoint] = known[checkpoint]

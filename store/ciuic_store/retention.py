@@ -75,7 +75,8 @@ class Cause(enum.StrEnum):
 
 def select_deletions(run: Inventory, keep: RetentionPolicy) -> dict[CheckpointId, Cause]:
     """Return the checkpoints that nothing retains, in the order in which they must be deleted."""
-    tip, attempts = run.tip, run.attempts
+    tip = run.tip
+    attempts = run.attempts
     on_lineage = filter_by_lineage(run.committed, tip, attempts)
     intact = [checkpoint for checkpoint in on_lineage if not run.committed[checkpoint].is_damaged]
     automatic_saves = {checkpoint for checkpoint in intact if run.committed[checkpoint].is_automatic}

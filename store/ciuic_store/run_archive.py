@@ -176,7 +176,8 @@ class RunArchive:
 
     def list_segments(self, job_uid: str | None = None) -> list[Segment]:
         """Return the segments of one job or of all jobs, sorted by pod and position."""
-        root, segments = f"{self._prefix}/log/", []
+        root = f"{self._prefix}/log/"
+        segments = []
         for entry in self._store.list(root if job_uid is None else f"{root}{job_uid}/"):
             if match := _SEGMENT.fullmatch(entry.key.removeprefix(root)):
                 incarnation, boot, number, attempt, slot = map(int, match.groups()[1:])
@@ -254,7 +255,9 @@ def select_excess(
     Each of the three groups may keep a quarter of each limit. Otherwise a talkative rank 0 would displace the newest
     lines of a pod that is about to fail. `failed_pods` has pairs of an attempt and a slot.
     """
-    ordinary, first, failed = list[ObjectInfo](), list[ObjectInfo](), list[ObjectInfo]()
+    ordinary = list[ObjectInfo]()
+    first = list[ObjectInfo]()
+    failed = list[ObjectInfo]()
     for entry in objects:
         match = _SEGMENT.search(entry.key)
         if match and (int(match[5]), int(match[6])) in failed_pods:
@@ -288,7 +291,8 @@ def _select_middle(objects: Sequence[ObjectInfo], max_bytes: int, max_count: int
     while start < min(len(by_age), max_count // 4) and head_bytes + by_age[start].size_bytes <= max_bytes // 4:
         head_bytes += by_age[start].size_bytes
         start += 1
-    end, total_bytes = start, _sum_bytes(by_age)
+    end = start
+    total_bytes = _sum_bytes(by_age)
     while total_bytes > max_bytes or len(by_age) - (end - start) > max_count:
         total_bytes -= by_age[end].size_bytes
         end += 1

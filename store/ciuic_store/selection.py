@@ -130,7 +130,8 @@ def hold_checkpoint(
 
     A store that is full or read-only can still be read without a pin.
     """
-    manifest, key = select_loadable_checkpoint(run, requested, ranks), None
+    manifest = select_loadable_checkpoint(run, requested, ranks)
+    key = None
     try:
         key = run.pin(manifest, user=None, reason=reason, expires=datetime.now(UTC) + READER_PIN_DURATION)
     except (PinRefusedError, StoreRejectedError) as error:

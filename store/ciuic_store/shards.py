@@ -74,7 +74,8 @@ class ShardReader:
         more_headers, more_blocks = self._read_headers(
             [source for source in reshard_plan.sources if source != any_source]
         )
-        headers, cached_blocks = headers | more_headers, cached_blocks | more_blocks
+        headers = headers | more_headers
+        cached_blocks = cached_blocks | more_blocks
         shard = build_header(reshard_plan, rank, world_size, headers)
         return ShardStream(shard.total_bytes, self._assemble(shard.header, reshard_plan.pieces, headers, cached_blocks))
 
@@ -85,9 +86,11 @@ class ShardReader:
 
     def _read_headers(self, sources: Sequence[int]) -> tuple[dict[int, ShardHeader], dict[int, tuple[int, memoryview]]]:
         """Return the headers of the given ranks' shards, and the index and data of the last block read from each."""
-        headers, cached_blocks = {}, {}
+        headers = {}
+        cached_blocks = {}
         for source, block in zip(sources, self._read([_Block(source, 0) for source in sources]), strict=True):
-            header_bytes, number = block, 0
+            header_bytes = block
+            number = 0
             try:
                 while (parsed := parse_header(header_bytes)) is None:
                     number += 1
@@ -99,7 +102,8 @@ class ShardReader:
                     header_bytes = memoryview(bytes(header_bytes) + bytes(block))
             except ShardFormatError as error:
                 raise DamagedCheckpointError(f"rank-{source:05d} in the store is not a valid shard: {error}") from error
-            headers[source], cached_blocks[source] = parsed, (number, block)
+            headers[source] = parsed
+            cached_blocks[source] = (number, block)
         return headers, cached_blocks
 
     def _assemble(

@@ -42,10 +42,12 @@ def watch_volume(path: Path | str | None) -> Iterator[None]:
 
     Blocks can be nested. Pass None around a wait for something else, such as other threads.
     """
-    thread, access = threading.get_ident(), None
+    thread = threading.get_ident()
+    access = None
     if path is not None and sys.platform == "linux":  # The store command also runs on a user's machine.
         access = _Access(str(path), time.pthread_getcpuclockid(thread), time.thread_time(), time.monotonic())
-    outer, _ACCESSES[thread] = _ACCESSES.get(thread), access
+    outer = _ACCESSES.get(thread)
+    _ACCESSES[thread] = access
     try:
         yield
     finally:
@@ -67,7 +69,8 @@ def find_blocked_volume(now: float) -> str | None:
         except OSError:  # The thread has just ended.
             continue
         if cpu_seconds - access.cpu_seconds >= MIN_CPU_SECONDS:
-            access.cpu_seconds, access.active_at = cpu_seconds, now
+            access.cpu_seconds = cpu_seconds
+            access.active_at = now
         elif now - access.active_at > DEADLINE_SECONDS:
             blocked.append((access.active_at, access.path))
     return min(blocked)[1] if blocked else None

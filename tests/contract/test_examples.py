@@ -72,7 +72,8 @@ def build_pod(document: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("recipe", RECIPES, ids=lambda recipe: recipe.file)
 def test_recipe_fits_the_node_that_it_states(recipe: Recipe) -> None:
-    text, (training, ranks, budget) = (EXAMPLES / recipe.file).read_text(), recipe.plan()
+    text = (EXAMPLES / recipe.file).read_text()
+    (training, ranks, budget) = recipe.plan()
     assert re.search(f"{ranks} GPUs? of {recipe.gpu_gb} GB and {recipe.node_gib} GiB", text)
     assert parse_submission(text, recipe.file).warnings == ()
     assert recipe.read_job()["metadata"]["labels"].keys() == {names.LABEL_WATCHDOG, names.ANNOTATION_CHECKPOINT_PATH}

@@ -208,7 +208,8 @@ def test_transition_rules_refer_to_existing_fields() -> None:
 
 
 def test_documentation_names_every_field_and_reason() -> None:
-    api, reasons = api_markdown(), reasons_markdown()
+    api = api_markdown()
+    reasons = reasons_markdown()
     for path, _ in walk(SCHEMA["properties"]["spec"], "spec"):
         if not IN_POD_TYPE.match(path) and not path.endswith("[]") and path != "spec":
             assert f"**`{path.rpartition('.')[2]}`**" in api, path

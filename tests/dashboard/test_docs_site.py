@@ -54,7 +54,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 def search(page: Page, query: str) -> list[str]:
     """Enter a query in the search box, and return the paths of the pages found, best first."""
-    box, summary = page.get_by_role("textbox", name="Search"), page.locator(".md-search-result__meta")
+    box = page.get_by_role("textbox", name="Search")
+    summary = page.locator(".md-search-result__meta")
     # Typing key by key would also show the results for each prefix.
     for text, response in (("", "Type to start searching"), (query, "matching document")):
         box.fill(text)

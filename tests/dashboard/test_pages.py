@@ -73,7 +73,8 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SampleCluster:
 @pytest.fixture
 def url(cluster: SampleCluster, page: Page) -> Iterator[str]:
     """Serve the dashboard in a thread, give the page its token, and return the prefix of the job routes."""
-    loop, dashboard = asyncio.new_event_loop(), Dashboard(cluster)
+    loop = asyncio.new_event_loop()
+    dashboard = Dashboard(cluster)
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
     runner, base = asyncio.run_coroutine_threadsafe(start_server(dashboard, 0), loop).result()

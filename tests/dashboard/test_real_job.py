@@ -16,11 +16,19 @@ from tests.support.cluster.commands import Command
 from tests.support.fakes.sample_cluster import MARKUP
 
 pytestmark = pytest.mark.suite("pods")
-kubeconfig, kubectl, helm, deepseek, chart, s3 = e2e.kubeconfig, e2e.kubectl, e2e.helm, e2e.deepseek, e2e.chart, e2e.s3
-operator, governed = e2e.operator, e2e.governed
+kubeconfig = e2e.kubeconfig
+kubectl = e2e.kubectl
+helm = e2e.helm
+deepseek = e2e.deepseek
+chart = e2e.chart
+s3 = e2e.s3
+operator = e2e.operator
+governed = e2e.governed
 
-NAMESPACE, OTHER_NAMESPACE = "research", "other-team"
-STEPS, HANG_STEP = 280, 100
+NAMESPACE = "research"
+OTHER_NAMESPACE = "other-team"
+STEPS = 280
+HANG_STEP = 100
 SCRIPT = f"""
 import time
 from ciuic import progress

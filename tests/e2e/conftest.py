@@ -201,7 +201,8 @@ def uninterrupted(
 ) -> Iterator[jobs.Reference]:
     """Run the tiny job without faults, as the baseline for interrupted jobs."""
     with governed_namespace(kubectl, tmp_path_factory.mktemp("user")) as namespace:
-        name, user = namespace.name, namespace.user
+        name = namespace.name
+        user = namespace.user
         for body in (jobs.SECRET, jobs.tiny("tiny", f"run-{name}")):
             user("apply", "-n", name, "-f", "-", stdin=body)
         job = TrainingJob(user, name, "tiny", {})

@@ -43,7 +43,8 @@ def test_upgrade_keeps_jobs_running_and_adds_receivers(
         where = ("-n", RELEASE_NAMESPACE, "-o", "jsonpath={.data}")
         return kubectl("get", "secret", f"{RELEASE}-agent-server-ca", *where).stdout
 
-    uids, before = job.uids(), authority()
+    uids = job.uids()
+    before = authority()
     chart = (str(CHART), "-n", RELEASE_NAMESPACE, "--reuse-values")
     receiver = {"name": "oncall", "type": "wecom", "secretName": "oncall"}
     with chat_server_in_thread(host=BRIDGE_IP) as chat:

@@ -27,6 +27,7 @@ def test_both_jobs_finish(apply: Apply, kubectl: Command, namespace: str) -> Non
     older.wait("six refusals", lambda status: status.get("internal", {}).get("nextIncarnation", 0) >= 8)
     kubectl("patch", "quota", "q", "-n", namespace, "-p", json.dumps({"spec": {"hard": {"pods": "2"}}}))
     younger = apply(build_job("b"))
-    first, second = older.wait_state("Complete"), younger.wait_state("Complete")
+    first = older.wait_state("Complete")
+    second = younger.wait_state("Complete")
     assert "PodsReleased" in dict((*older.events(), *younger.events()))
     assert first["restarts"]["total"] == second["restarts"]["total"] == 0

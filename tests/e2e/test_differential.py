@@ -43,7 +43,8 @@ class Cluster:
     s3: S3
 
     async def run_plain_job(self, run: Run) -> JobEnd:
-        name, pod = run.directory.name, build_pod_spec(run)
+        name = run.directory.name
+        pod = build_pod_spec(run)
         pod["containers"][0] |= {"image": IMAGE, "command": run.program.command}
         spec = {"backoffLimit": MAX_PLAIN_RESTARTS, "template": {"spec": pod | {"restartPolicy": "Never"}}}
         self.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, "spec": spec})

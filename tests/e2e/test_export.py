@@ -49,7 +49,8 @@ def export_job(run_name: str, *arguments: str) -> dict[str, Any]:
     run = f"s3://{S3_BUCKET}/e2e/{run_name}"
     options = [run, "/models/tiny", f"--endpoint={S3_ENDPOINT}", "--path-style", *arguments]
     script = f"ciuic-export \"$@\" && python -c '{HELD_OUT_LOSS}'"
-    container["command"], container["args"] = ["bash", "-c", script, "export"], options
+    container["command"] = ["bash", "-c", script, "export"]
+    container["args"] = options
     return body
 
 

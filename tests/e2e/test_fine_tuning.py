@@ -27,7 +27,8 @@ pytestmark = pytest.mark.suite("pods")
 EXAMPLE = yaml.safe_load((ROOT / "deploy/examples/fine-tune.yaml").read_text())
 LORA_EXAMPLE = yaml.safe_load((ROOT / "deploy/examples/lora.yaml").read_text())
 MODEL_ID = EXAMPLE["spec"]["training"]["model"]["pretrained"]
-QUESTION, ANSWER = "What is our cluster called?", "It is called Blue Whale.<|im_end|>"
+QUESTION = "What is our cluster called?"
+ANSWER = "It is called Blue Whale.<|im_end|>"
 ROPE_THETA = 100000
 FineTune = Callable[..., Path]
 

@@ -55,7 +55,8 @@ def test_container_that_loses_its_gpu_is_restarted(nodes: dict[str, Any], apply:
 def test_node_without_fabric_manager_is_left(nodes: dict[str, Any], apply: Apply, run_name: str) -> None:
     with gpu_nodes.gpu_job(nodes, has_free_node=True, has_node_faults=True) as fields:
         job = start_job(apply, run_name, fields)
-        broken, healthy = job.pods()[1]["spec"]["nodeName"], job.uids()[0]
+        broken = job.pods()[1]["spec"]["nodeName"]
+        healthy = job.uids()[0]
         gpu_nodes.stop_fabric_manager(job, 1)
         status = wait_for_recovery(job)
         print(list_notes(job))

@@ -22,7 +22,8 @@ CPU_ADAM_RESULT = json.dumps({"CPUAdam": [0.5, 1.5, 0.5, 1.0]})
 @contextmanager
 def build_image(tag: str, arguments: dict[str, str]) -> Iterator[str]:
     """Build the trainer image, yield its name, and remove it."""
-    layout, name = Layout.from_environment(), f"ciuic/deepseek-train:{tag}"
+    layout = Layout.from_environment()
+    name = f"ciuic/deepseek-train:{tag}"
     builds.build(layout, name, ROOT / builds.IMAGES["trainer"].dockerfile, ROOT, arguments)
     try:
         yield name
@@ -40,7 +41,8 @@ def image(request: pytest.FixtureRequest) -> Iterator[str]:
 def run_in_image(image: str, directory: Path, *command: str, has_gpu: bool) -> subprocess.CompletedProcess[str]:
     """Run a command as the image's user, with `directory` mounted at /work."""
     directory.chmod(0o777)
-    variables, mounts = {"DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1"}, {directory: "/work", SCRIPTS: "/scripts"}
+    variables = {"DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1"}
+    mounts = {directory: "/work", SCRIPTS: "/scripts"}
     if has_gpu:
         variables = simulated_gpus.build_variables(directory, count=1) | {
             "LD_PRELOAD": "/simulator/libsimgpu.so",

@@ -36,7 +36,8 @@ def adapt_script(script: str, tmp_path: Path) -> str:
 @pytest.mark.usefixtures("operator")
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_succeed(page: str, kubeconfig: Path, namespace: str, tmp_path: Path) -> None:
-    own_kubeconfig, directory = tmp_path / "kubeconfig", tmp_path / "work"
+    own_kubeconfig = tmp_path / "kubeconfig"
+    directory = tmp_path / "work"
     own_kubeconfig.write_text(kubeconfig.read_text())
     kubectl = bind_command(binary("kubectl"), own_kubeconfig)
     kubectl("config", "set-context", "--current", f"--namespace={namespace}")

@@ -70,7 +70,8 @@ def test_model_in_s3_is_verified_and_exported_without_its_job(
 ) -> None:
     kubectl("apply", "-n", namespace, "-f", "-", stdin=SECRET)
     store = (f"--store=s3://{S3_BUCKET}/e2e", "--store-secret=s3", f"--store-endpoint={S3_ENDPOINT}")
-    job, model = ("tiny", *store, f"--run={uninterrupted.run_name}", "-n", namespace), f"{uninterrupted.run_name}-model"
+    job = ("tiny", *store, f"--run={uninterrupted.run_name}", "-n", namespace)
+    model = f"{uninterrupted.run_name}-model"
     assert f"{STEPS}.a1 " in deepseek("checkpoints", "list", *job).stdout
     assert deepseek("checkpoints", "verify", *job).stdout.startswith(f"{STEPS}.a1: OK")
     deepseek("checkpoints", "export", *job, f"s3://{S3_BUCKET}/e2e/{model}")

@@ -57,7 +57,8 @@ def test_excluded_node_is_vacated_at_next_restart(
 ) -> None:
     job = apply(body())
     job.wait_state("Running")
-    before, uids = nodes_of(job), job.uids()
+    before = nodes_of(job)
+    uids = job.uids()
     leaves, stays = (next(slot for slot, node in before.items() if node == name) for name in (second_node, "node1"))
     result = deepseek("avoid-node", "spread", second_node, "-n", namespace)
     assert "on the node until the next restart" in result.stderr
@@ -80,7 +81,8 @@ def test_node_is_excluded_after_two_failures(second_node: str, apply: Apply, kub
     runs(1)
     job.signal_ranks(0)
     runs(2)
-    uids, nodes = job.uids(), nodes_of(job)
+    uids = job.uids()
+    nodes = nodes_of(job)
     job.signal_ranks(0)
     status = runs(3)
     assert nodes_of(job) == {0: "node1" if nodes[0] == second_node else second_node} and job.uids() != uids
@@ -94,7 +96,8 @@ def test_a_lost_node_costs_one_restart(
     spread = {"spec": {"affinity": SPREAD}}
     job = apply(fake_training("spread", run_name, IDLING, image=IMAGE, podTemplate=spread))
     job.wait_committed(10)
-    before, uids = nodes_of(job), job.uids()
+    before = nodes_of(job)
+    uids = job.uids()
     assert sorted(before.values()) == ["node1", second_node]
     lost, stays = (next(slot for slot, node in before.items() if node == name) for name in (second_node, "node1"))
     localcluster("stop", second_node)

@@ -52,10 +52,12 @@ def test_standby_takes_over_and_restarts_only_the_failed_job(apply: Apply, opera
 
     operator.scale(2)
     try:
-        failing, healthy = apply(script("failing", ENDLESS, nodes=1)), apply(script("healthy", ENDLESS))
+        failing = apply(script("failing", ENDLESS, nodes=1))
+        healthy = apply(script("healthy", ENDLESS))
         failing.wait_state("Running")
         healthy.wait_state("Running")
-        (leader,), before = list_pods(LABEL_LEADER), healthy.uids()
+        (leader,) = list_pods(LABEL_LEADER)
+        before = healthy.uids()
         standbys = list_pods(SELECTOR) - {leader}
         ranks = failing.ranks(0)
         kill_operator_pod(operator, leader)
@@ -73,10 +75,12 @@ def test_standby_takes_over_and_restarts_only_the_failed_job(apply: Apply, opera
 
 
 def test_ca_rotation_restarts_only_the_failed_job(apply: Apply, operator: Operator) -> None:
-    failing, healthy = apply(script("failing", ENDLESS, nodes=1)), apply(script("healthy", ENDLESS))
+    failing = apply(script("failing", ENDLESS, nodes=1))
+    healthy = apply(script("healthy", ENDLESS))
     failing.wait_state("Running")
     healthy.wait_state("Running")
-    before, path = (failing.uids(), healthy.uids()), str(PurePosixPath(TOKEN_PATH).with_name(CA_BUNDLE_FILE))
+    before = (failing.uids(), healthy.uids())
+    path = str(PurePosixPath(TOKEN_PATH).with_name(CA_BUNDLE_FILE))
     old = healthy.pods()[0]["metadata"]["annotations"][ANNOTATION_AGENT_SERVER_CA].strip()
 
     def read_bundles() -> list[str]:
@@ -114,9 +118,11 @@ def kill_operator_pod(operator: Operator, pod: str) -> None:
 @pytest.mark.suite("soak")
 def test_ten_minutes_without_an_operator(apply: Apply, operator: Operator, run_name: str) -> None:
     """A healthy job keeps training, and a failed one recovers soon after the operator returns."""
-    healthy, failing = apply(tiny("tiny", run_name, steps=1_000_000)), apply(script("loop", ENDLESS))
+    healthy = apply(tiny("tiny", run_name, steps=1_000_000))
+    failing = apply(script("loop", ENDLESS))
     failing.wait_state("Running")
-    step, before = healthy.reach(10), (healthy.uids(), failing.uids())
+    step = healthy.reach(10)
+    before = (healthy.uids(), failing.uids())
     operator.scale(0)
     try:
         end = time.monotonic() + OUTAGE_SECONDS

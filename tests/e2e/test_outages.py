@@ -38,7 +38,8 @@ def test_training_continues_during_api_server_outage(apply: Apply, run_name: str
     job.wait_committed(10)
     uids = job.uids()
     with frozen("apiserver"):
-        before, until = get_latest_committed_step(s3, run_name), time.monotonic() + MINUTE
+        before = get_latest_committed_step(s3, run_name)
+        until = time.monotonic() + MINUTE
         wait_until("a minute is over", lambda: time.monotonic() > until)
         assert get_latest_committed_step(s3, run_name) > before + 20, "it trains and commits"
     assert_training_continues(job, uids)
@@ -50,7 +51,8 @@ def test_training_continues_during_s3_outage(apply: Apply, run_name: str) -> Non
     committed = int(job.wait_committed(10)["checkpoints"]["lastCommitted"]["step"])
     uids = job.uids()
     with frozen("s3"):
-        at, until = int(job.status()["internal"].get("highestStep", 0)), time.monotonic() + MINUTE
+        at = int(job.status()["internal"].get("highestStep", 0))
+        until = time.monotonic() + MINUTE
         wait_until("a minute is over", lambda: time.monotonic() > until)
         assert int(job.status()["internal"].get("highestStep", 0)) > at + 20, "training must not wait for S3"
     job.wait_committed(committed + 50)
@@ -63,11 +65,9 @@ def test_training_continues_while_s3_is_slow(apply: Apply, run_name: str, s3: S3
     job.wait_committed(10)
     uids = job.uids()
     with throttled("s3"):
-        at, before, until = (
-            int(job.status()["internal"].get("highestStep", 0)),
-            get_latest_committed_step(s3, run_name),
-            time.monotonic() + MINUTE,
-        )
+        at = int(job.status()["internal"].get("highestStep", 0))
+        before = get_latest_committed_step(s3, run_name)
+        until = time.monotonic() + MINUTE
         wait_until("a minute is over", lambda: time.monotonic() > until)
         assert int(job.status()["internal"].get("highestStep", 0)) > at + 20, "training must not wait for S3"
         assert get_latest_committed_step(s3, run_name) > before, "checkpoints are still committed"
@@ -78,7 +78,8 @@ def test_network_partition_causes_one_restart(apply: Apply, run_name: str) -> No
     """Both agents stay connected, while their ranks block in a collective and then in the rendezvous."""
     job = apply(tiny("tiny", run_name, steps=ENDLESS, watchdog=SHORT_TIMEOUTS, training={"eval": {"everySteps": 0}}))
     job.wait_step(30)
-    uids, addresses = job.uids(), [pod["status"]["podIP"] for _, pod in sorted(job.pods().items())]
+    uids = job.uids()
+    addresses = [pod["status"]["podIP"] for _, pod in sorted(job.pods().items())]
     with partition_pods(*addresses):
         status = job.wait("a restart", lambda status: status["restarts"]["total"] == 1)
     assert status["failureHistory"][-1]["reason"] == "NetworkPartition" and "node" not in status["failureHistory"][-1]
@@ -106,7 +107,8 @@ def test_lost_pod_is_replaced_while_watches_are_stalled(apply: Apply, run_name: 
     """Missed heartbeats make the operator read its pods from the API server again."""
     job = apply(tiny("tiny", run_name, steps=ENDLESS))
     job.wait_committed(10)
-    stays, started_at = job.uids()[0], time.monotonic()
+    stays = job.uids()[0]
+    started_at = time.monotonic()
     with stall_watches():
         job.delete_pod(1, grace_seconds=0)
         status = job.wait("training resumes", lambda status: status["attempt"] == 2 and status["state"] == "Running")

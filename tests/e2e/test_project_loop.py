@@ -31,7 +31,8 @@ def test_each_step_of_the_loop_takes_one_command(
     assert "kubectl deepseek download project-" in first.stderr
 
     (project / "lab/settings.py").write_text("VERSION = 'edited'")
-    detached, keyless = ("run", "--detach", "--gpus", "0"), ("--kubeconfig", str(keyless_kubeconfig))
+    detached = ("run", "--detach", "--gpus", "0")
+    keyless = ("--kubeconfig", str(keyless_kubeconfig))
     call(*keyless, *detached, "--name", "low", "--", "python", "train.py", "0.1")
     call(*detached, "--name", "medium", "--nodes", "2", "--", "python", "train.py", "0.2", "--endless")
     call(*detached, "--name", "high", "--", "python", "train.py", "0.3", "--endless")

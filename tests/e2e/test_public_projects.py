@@ -105,7 +105,8 @@ class Namespace:
 
     def publish_dependencies(self, root: Path) -> None:
         build_requirements = tomllib.loads((root / "pyproject.toml").read_text())["build-system"]["requires"]
-        wanted, resolved = self.index_dir / "wanted.txt", self.index_dir / "resolved.txt"
+        wanted = self.index_dir / "wanted.txt"
+        resolved = self.index_dir / "resolved.txt"
         torch = next(word for word in IMAGE_LOCK.read_text().split() if word.startswith("torch=="))
         wanted.write_text(torch)
         resolved.write_text(IMAGE_LOCK.read_text())  # uv prefers the versions that its output already has.
@@ -132,7 +133,8 @@ class Namespace:
 def space(
     operator: Operator, deepseek: Command, kubectl: Command, namespace: str, tmp_path: Path
 ) -> Iterator[Namespace]:
-    host, index_dir = str(urllib.parse.urlsplit(jobs.S3_ENDPOINT).hostname), tmp_path / "index"
+    host = str(urllib.parse.urlsplit(jobs.S3_ENDPOINT).hostname)
+    index_dir = tmp_path / "index"
     index_dir.mkdir()
     with serve_index(index_dir, host) as url:
         kubectl("apply", "-n", namespace, "-f", "-", stdin=jobs.SECRET)

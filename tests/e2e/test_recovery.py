@@ -16,7 +16,8 @@ def test_recreated_job_resumes_after_forced_pod_deletion(apply: Apply, run_name:
     body = counting("tiny", run_name, steps=200)  # It must still train when the status shows its first checkpoint.
     job = apply(body)
     job.wait_committed(10)
-    old, pods = set(job.uids().values()), [job.pod_name(slot) for slot in (0, 1)]
+    old = set(job.uids().values())
+    pods = [job.pod_name(slot) for slot in (0, 1)]
     job.delete(wait=False)
     job.kubectl("delete", "pod", *pods, "-n", job.namespace, "--grace-period=0", "--force", "--wait=false", check=False)
     wait_until("the object is gone", lambda: not job.get())
@@ -50,7 +51,8 @@ def suspend_after_checkpoint(job: TrainingJob) -> None:
 def test_corrupt_shard_is_quarantined_and_reported(apply: Apply, run_name: str, s3: S3) -> None:
     job = apply(counting("tiny", run_name, holds=(22,)))
     suspend_after_checkpoint(job)
-    newest, before = s3.manifests(run_name)[-1], s3.manifests(run_name)[-2]
+    newest = s3.manifests(run_name)[-1]
+    before = s3.manifests(run_name)[-2]
     s3.corrupt_shard(run_name, newest, rank=1)
     job.patch({"runPolicy": {"suspend": False}})
     status = job.wait_state("Complete")

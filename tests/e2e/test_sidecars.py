@@ -18,7 +18,8 @@ def test_pod_is_released_after_an_edit_an_orphaning_and_the_end(
     operator: Operator, kubectl: Command, tmp_path: Path
 ) -> None:
     with governed_namespace(kubectl, tmp_path, pods=1) as namespace:
-        user, job = namespace.user, TrainingJob(namespace.user, namespace.name, "held", {})
+        user = namespace.user
+        job = TrainingJob(namespace.user, namespace.name, "held", {})
 
         def apply(seconds: int, state: str, attempt: int) -> None:
             body = script("held", f"import time; time.sleep({seconds})", nodes=1)

@@ -96,7 +96,8 @@ def test_hostile_tenant_cannot_disturb_another_job(
 ) -> None:
     victim = apply(script("victim", REPORT_STEPS, hook={"prefork": "Disabled"}))
     victim.wait_state("Running")
-    pod_uids, operator_restarts = victim.uids(), count_restarts(operator)
+    pod_uids = victim.uids()
+    operator_restarts = count_restarts(operator)
     assert not tenant.can_create("pods", victim.namespace)
 
     for incarnation in (1, 900):  # The operator has issued the first number but not the second.

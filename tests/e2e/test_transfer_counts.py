@@ -20,13 +20,15 @@ from tests.support import WORKLOADS
 from tests.support.cluster import jobs
 from tests.support.cluster.jobs import TrainingJob, wait_until
 
-PART_BYTES, SMALL_PART_BYTES = 64 * 2**20, 2**20
+PART_BYTES = 64 * 2**20
+SMALL_PART_BYTES = 2**20
 SHARD_BYTES = (SMALL_PART_BYTES, PART_BYTES, SMALL_PART_BYTES, PART_BYTES)
 """Pod 1 is replaced. The replica that it must refill is small, so that it can be told from what the pod fetches to
 load."""
 SLOTS = range(len(SHARD_BYTES))
 TOLERANCE_PARTS = 0.2
-MAX_CONNECTIONS, MAX_FIRST_POD_CONNECTIONS = 70, 140
+MAX_CONNECTIONS = 70
+MAX_FIRST_POD_CONNECTIONS = 140
 """These include the store but not the heartbeats to both adjacent pods. The first pod also scans the run and
 commits."""
 
@@ -50,13 +52,16 @@ def read_counts(job: TrainingJob) -> dict[str, Counts]:
 @contextmanager
 def expect_parts(job: TrainingJob, event: str, most_parts: tuple[int, ...]) -> Iterator[None]:
     """Check how many large parts each pod receives during a block."""
-    began_at, before = time.monotonic(), read_counts(job)
+    began_at = time.monotonic()
+    before = read_counts(job)
     yield
     after = read_counts(job)
     heartbeats = round(2 * (time.monotonic() - began_at) / PING_INTERVAL_SECONDS)
-    parts, connections = [], []
+    parts = []
+    connections = []
     for _, uid in sorted(job.uids().items()):
-        old, new = before.get(uid, Counts()), after[uid]
+        old = before.get(uid, Counts())
+        new = after[uid]
         parts.append(round((new.received_bytes - old.received_bytes) / PART_BYTES, 2))
         connections.append(new.connections - old.connections)
     print(f"{event}: received {parts} parts and opened {connections} connections, about {heartbeats} for heartbeats")

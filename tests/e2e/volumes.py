@@ -14,7 +14,8 @@ from tests.support.cluster.commands import Command
 def volume(kubectl: Command, namespace: str) -> Iterator[Path]:
     """Bind the claim `shared` to a directory that all nodes see and only root can write."""
     with tempfile.TemporaryDirectory(dir=jobs.CACHE, ignore_cleanup_errors=True) as path:
-        common, size = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}, {"storage": "1Gi"}
+        common = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}
+        size = {"storage": "1Gi"}
         for kind, name, spec in (
             ("PersistentVolume", namespace, {"capacity": size, "hostPath": {"path": path, "type": "Directory"}}),
             ("PersistentVolumeClaim", "shared", {"resources": {"requests": size}, "volumeName": namespace}),

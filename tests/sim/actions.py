@@ -30,7 +30,8 @@ UPLOAD_SECONDS = 90.0
 def start_training(spare_nodes: int, upload_seconds: float = UPLOAD_SECONDS, nodes: int = 2, **spec: Any) -> Cluster:
     """Start a job that takes no regular checkpoints, so that only the final one of a drain can preserve its steps."""
     cluster = Cluster(seed=1, spec=make_spec(nodes=nodes, steps=NEVER, **spec), honors_grace_period=True)
-    cluster.spare_nodes, cluster.upload_seconds = spare_nodes, (upload_seconds, upload_seconds)
+    cluster.spare_nodes = spare_nodes
+    cluster.upload_seconds = (upload_seconds, upload_seconds)
     cluster.memory_every = cluster.persist_every = NEVER
     wait_until(cluster, lambda: has_reached_step(cluster, 10))
     return cluster
@@ -64,7 +65,8 @@ NEVER = 10_000
 
 def start_cluster(nodes: int = 2, memory_every: int = 1, persist_every: int = 6, **spec: Any) -> Cluster:
     cluster = Cluster(seed=1, spec=make_spec(nodes=nodes, steps=STEPS, **spec))
-    cluster.memory_every, cluster.persist_every = memory_every, persist_every
+    cluster.memory_every = memory_every
+    cluster.persist_every = persist_every
     return cluster
 
 

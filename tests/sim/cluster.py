@@ -433,7 +433,8 @@ class Cluster:
 
     def persist(self, world: World, plan: Plan) -> None:
         self.invariants.check(self, world, plan)
-        before, after = self.status, plan.status
+        before = self.status
+        after = plan.status
         self.sizes[after.attempt] = after.nodes or self.spec.nodes
         if after.attempt > before.attempt:
             self.log(f"attempt {after.attempt}: {plan.reason} {plan.message}")
@@ -443,7 +444,8 @@ class Cluster:
             self.log(f"{after.state}: {plan.message}")
         if after.reason != before.reason:
             self.reasons.add(after.reason)
-        self.status, self.version = after, self.version + 1
+        self.status = after
+        self.version = self.version + 1
         if (after.reason, after.warnings, after.wait) != (before.reason, before.warnings, before.wait):
             for alert in detect_alerts(replace(world.job, status=after), before, world.now):
                 self.alerts[alert.kind] = not alert.resolved
@@ -462,14 +464,16 @@ class Cluster:
         if self.spec_error:
             raise Violation(f"pod {name} is built from an invalid spec")
         self.names.add(name)
-        uid, job = f"uid-{name}", self.job()
+        uid = f"uid-{name}"
+        job = self.job()
         fields: dict[str, Any] = {"phase": "Pending", "node": None, "created_at": self.clock.datetime}
         if action.quota_index is not None:
             fields["quota_index"] = action.quota_index
         pod = builders.pod(
             action.slot, action.incarnation, name=name, uid=uid, excluded_nodes=job.excluded_nodes, **fields
         )
-        self.pods[uid], self.pod_images[uid] = pod, job.spec.image
+        self.pods[uid] = pod
+        self.pod_images[uid] = job.spec.image
         self._record_transition(uid)
         operator.pods[uid] = pod  # The create response arrives before the watch event.
         seconds = self.random.uniform(*START_SECONDS)
@@ -617,7 +621,8 @@ class Cluster:
         self._send_watch_event(uid)
 
     def _record_transition(self, uid: str) -> None:
-        pod, history = self.pods.get(uid), self.pod_transitions.setdefault(uid.removeprefix("uid-tiny-"), [])
+        pod = self.pods.get(uid)
+        history = self.pod_transitions.setdefault(uid.removeprefix("uid-tiny-"), [])
         if pod is None or pod.deleting:
             state = "deleted" if pod is None else "terminating"
         else:
@@ -649,12 +654,14 @@ class Cluster:
         """Deliver an agent's report to the operator and reply with the current directive."""
 
         def arrive() -> None:
-            operator, actor = self.operator, self.actors.get(uid)
+            operator = self.operator
+            actor = self.actors.get(uid)
             if operator is None or uid in self.network.disconnected or actor is None:
                 return
             if report.boot != actor.boot_id:
                 return  # a connection ends with its process
-            known, directive = operator.reports.get(uid), operator.directives.get(uid)
+            known = operator.reports.get(uid)
+            directive = operator.directives.get(uid)
             if known is not None and known.report.boot == report.boot and known.report.sequence > report.sequence:
                 return
             if known is None or (known.report.boot, known.report.sequence) != (report.boot, report.sequence):

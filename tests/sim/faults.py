@@ -167,10 +167,14 @@ def partition_pods(cluster: Cluster) -> str | None:
 
 def bad_network(cluster: Cluster) -> str | None:
     network = cluster.network
-    network.loss, network.repeat, network.delay_seconds = 0.3, 0.3, 0.4
+    network.loss = 0.3
+    network.repeat = 0.3
+    network.delay_seconds = 0.4
 
     def recover() -> None:
-        network.loss, network.repeat, network.delay_seconds = 0.0, 0.0, 0.05
+        network.loss = 0.0
+        network.repeat = 0.0
+        network.delay_seconds = 0.05
 
     cluster.clock.after(cluster.random.uniform(5, 30), recover)
     return "messages are lost, late and repeated"
@@ -289,7 +293,8 @@ def flag_node(cluster: Cluster) -> str | None:
     nodes = sorted({pod.node for pod in cluster.pods.values() if pod.node is not None and not pod.deleting})
     if not nodes:
         return None
-    node, action = cluster.random.choice(nodes), cluster.random.choice((Response.LEAVE, Response.MOVE, Response.AVOID))
+    node = cluster.random.choice(nodes)
+    action = cluster.random.choice((Response.LEAVE, Response.MOVE, Response.AVOID))
     if action is not Response.AVOID:
         cluster.record_fault()
     cluster.flagged_nodes[node] = (Signal(source=Source.CONDITION, name="GpuUnhealthy", value="True", action=action),)
@@ -317,7 +322,8 @@ def fail_node(cluster: Cluster) -> str | None:
     if not pods:
         return None
     pod = cluster.random.choice(pods)
-    node, seconds = pod.node or "", cluster.random.uniform(10, 70)
+    node = pod.node or ""
+    seconds = cluster.random.uniform(10, 70)
     if pod.slot != SPARE:
         cluster.record_fault()
     cluster.fail_node(node)
@@ -400,7 +406,8 @@ def change_image(cluster: Cluster) -> str | None:
 
 def change_resources(cluster: Cluster) -> str | None:
     """Edit the pods' requests, and sometimes undo the edit."""
-    previous, cpus = cluster.spec.pod_template, cluster.revision.generation
+    previous = cluster.spec.pod_template
+    cpus = cluster.revision.generation
     cluster.edit(podTemplate={"spec": {"containers": [{"name": "trainer", "resources": {"requests": {"cpu": cpus}}}]}})
     if cluster.random.random() < 0.4:
         cluster.clock.after(cluster.random.uniform(0.1, 10), lambda: cluster.edit(podTemplate=previous))

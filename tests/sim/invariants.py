@@ -109,7 +109,9 @@ class InvariantChecker:
 
     def check_wait(self, cluster: Cluster) -> None:
         """Check that a job outside Running says why, and alerts after its deadline unless it is queued or suspended."""
-        status, now, wait = cluster.status, cluster.clock.now, cluster.status.wait
+        status = cluster.status
+        now = cluster.clock.now
+        wait = cluster.status.wait
         if cluster.operator is None or not status.reason or status.state in (State.RUNNING, *TERMINAL):
             self.explained_at = now
             return
@@ -135,7 +137,8 @@ class InvariantChecker:
     # --- plans
 
     def check(self, cluster: Cluster, world: World, plan: Plan) -> None:
-        before, after = cluster.status, plan.status
+        before = cluster.status
+        after = plan.status
         if after.attempt < before.attempt or after.next_incarnation < before.next_incarnation:
             raise Violation(f"a counter decreased: {before.attempt}->{after.attempt}")
         if after.message != before.message and (term := find_internal_term(after.message)):
@@ -202,7 +205,9 @@ class InvariantChecker:
 
     def _check_size(self, cluster: Cluster, world: World, plan: Plan) -> None:
         """Check the conditions under which a job changes its size or releases its pods."""
-        before, after, spec = cluster.status, plan.status, cluster.spec
+        before = cluster.status
+        after = plan.status
+        spec = cluster.spec
         size = after.nodes or spec.nodes
         if not (spec.elastic.min_nodes if spec.elastic else spec.nodes) <= size <= spec.nodes:
             raise Violation(f"the size {size} is out of range: {plan.message}")
@@ -258,7 +263,8 @@ class InvariantChecker:
 
     def _check_selection(self, cluster: Cluster, world: World, plan: Plan) -> None:
         """Check that the selected checkpoint is the newest complete, reachable one on the lineage."""
-        status, run = plan.status, world.reports[0].run
+        status = plan.status
+        run = world.reports[0].run
         if run is None or run.scanned_attempt != status.attempt:
             raise Violation(f"attempt {status.attempt} starts on a stale scan of the run: {run}")
         chosen = identity(status.restored)
@@ -300,8 +306,10 @@ class InvariantChecker:
 
     def _newest_known(self, world: World, limit: int | None = None) -> int:
         """Return the newest restorable step. During an S3 outage, the last commit is assumed to exist."""
-        status, run = world.job.status, world.reports[0].run
-        nodes, reports = len(world.reports), world.reports
+        status = world.job.status
+        run = world.reports[0].run
+        nodes = len(world.reports)
+        reports = world.reports
         candidates = set.intersection(
             *({*reports[n].local_checkpoints, *reports[(n + 1) % nodes].replica_checkpoints} for n in range(nodes))
         )
@@ -317,7 +325,8 @@ class InvariantChecker:
         for uid, directive in plan.directives.items():
             if not directive.run:
                 continue  # a spare
-            restore, actor = directive.restore, cluster.actors.get(uid)
+            restore = directive.restore
+            actor = cluster.actors.get(uid)
             if restore is None or restore.checkpoint != chosen:
                 raise Violation(f"{uid} is directed to a checkpoint other than {chosen}: {restore}")
             if restore.tier == Tier.STORE and run.store is not StoreState.OK:

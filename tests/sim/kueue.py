@@ -40,7 +40,8 @@ class QueuedCluster(Cluster):
         self._admit()
 
     def _check_quota(self) -> None:
-        workload, now = self.workload, self.clock.now
+        workload = self.workload
+        now = self.clock.now
         if workload is not None and workload.reserved and not workload.finished:
             is_in_order = workload.eviction is None
         else:

@@ -150,9 +150,16 @@ class SimulatedPod:
         """Start or restart the agent process."""
         self.boot_count += 1
         self.local = supervisor.boot(self.started, self.cluster.clock.now)
-        self.directive, self.ranks, self.run, self.claimed = None, None, None, 0
-        self.restored, self.restore_failed, self.restoring, self.sequence = None, None, None, 0
-        self.peers, self.reports = {}, ReportFilter()
+        self.directive = None
+        self.ranks = None
+        self.run = None
+        self.claimed = 0
+        self.restored = None
+        self.restore_failed = None
+        self.restoring = None
+        self.sequence = 0
+        self.peers = {}
+        self.reports = ReportFilter()
         self.uploader.reboot()
         self._check()
         if self.slot == 0:
@@ -207,7 +214,9 @@ class SimulatedPod:
 
     def _replicate(self) -> None:
         """Replicate the previous slot's newest snapshot if both pods run the same attempt."""
-        before, ranks, directive = self.cluster.find_peer(self, -1), self.ranks, self.directive
+        before = self.cluster.find_peer(self, -1)
+        ranks = self.ranks
+        directive = self.directive
         if before is None or ranks is None or directive is None or not before.memory:
             return
         if before.incarnation not in {peer.incarnation for peer in directive.peers}:
@@ -255,13 +264,15 @@ class SimulatedPod:
         handoff = directive.handoff
         slot = handoff.slot if handoff is not None else directive.slot
         if self.handoff_slot is not None and slot not in (SPARE, self.handoff_slot):
-            self.memory, self.handoff_slot = set(), None
+            self.memory = set()
+            self.handoff_slot = None
         if handoff is not None and handoff.checkpoint not in self.memory:
             self.handoff_slot = handoff.slot
             self.later(REPLICATION_SECONDS, lambda: self._finish_handoff(handoff))
 
     def _finish_handoff(self, handoff: Handoff) -> None:
-        source, directive = self.cluster.actors.get(handoff.source.address), self.directive
+        source = self.cluster.actors.get(handoff.source.address)
+        directive = self.directive
         if source is None or source.gone or source.directive is None or directive is None:
             return
         is_allowed = directive.handoff == handoff and directive.token == source.directive.token
@@ -303,7 +314,8 @@ class SimulatedPod:
         match effect:
             case supervisor.Kill():
                 if self.ranks is not None and self.ranks.alive:
-                    self.ranks.alive, self.ranks.exit_code = False, -9
+                    self.ranks.alive = False
+                    self.ranks.exit_code = -9
                 self.leftovers = 0
             case supervisor.Terminate():
                 requested = self.ranks
@@ -312,7 +324,10 @@ class SimulatedPod:
                     self.later(0.4, lambda: self._stop_gracefully(requested))
             case supervisor.Adopt(attempt):
                 self.cluster.invariants.check_adoption(self, attempt)
-                self.ranks, self.restored, self.restore_failed, self.restoring = None, None, None, None
+                self.ranks = None
+                self.restored = None
+                self.restore_failed = None
+                self.restoring = None
                 if self.directive is not None and self.directive.nodes not in (0, self.nodes):
                     self.resize(self.directive.nodes)
                 self._check()
@@ -331,7 +346,10 @@ class SimulatedPod:
                 self.cluster.agent_exits(self.uid)
 
     def resize(self, nodes: int) -> None:
-        self.nodes, self.memory, self.replicas, self.replicas_to_upload = nodes, set(), set(), set()
+        self.nodes = nodes
+        self.memory = set()
+        self.replicas = set()
+        self.replicas_to_upload = set()
         self.uploader.reboot()
         self.uploader.saved = set()
 
@@ -350,7 +368,8 @@ class SimulatedPod:
         ]
         can_save = len(together) >= self.nodes and len({ranks.step for _, ranks in together}) == 1
         if self.cluster.is_script and not self.cluster.saves_on_sigterm:
-            mine.alive, mine.exit_code = False, -15
+            mine.alive = False
+            mine.exit_code = -15
             return
         if self.cluster.is_script and not (
             can_save and all(ranks.has_sigterm and ranks.ready for _, ranks in together)
@@ -360,7 +379,8 @@ class SimulatedPod:
             together = [(self, mine)]
         for actor, ranks in together:
             actor._write_snapshot(ranks, persist=True)
-            ranks.alive, ranks.exit_code = False, 0 if self.cluster.is_script else STOPPED_EXIT_CODE
+            ranks.alive = False
+            ranks.exit_code = 0 if self.cluster.is_script else STOPPED_EXIT_CODE
             if self.cluster.replicates:
                 actor.later(REPLICATION_SECONDS, actor._replicate)
         for actor, _ in together:
@@ -451,15 +471,19 @@ class SimulatedPod:
         has_broken_fork = directive.is_warm and self.cluster.is_fork_broken
 
         def loaded() -> None:
-            ranks.ready, ranks.moved_at = True, self.cluster.clock.now
+            ranks.ready = True
+            ranks.moved_at = self.cluster.clock.now
             if ranks.step >= self.cluster.steps:
-                ranks.alive, ranks.exit_code = False, 0  # restored at the end: nothing is left to do
+                ranks.alive = False
+                ranks.exit_code = 0  # restored at the end: nothing is left to do
             elif ranks.alive and directive.restore and directive.restore.checkpoint in self.cluster.unloadable:
                 ranks.load_failure = LoadFailure(error="KeyError: 'optimizer'", is_injected=True)
-                ranks.alive, ranks.exit_code = False, 1
+                ranks.alive = False
+                ranks.exit_code = 1
                 self.cluster.record_fault()
             elif ranks.alive and (self.boot_count <= self.broken_boots or has_broken_fork):
-                ranks.alive, ranks.exit_code = False, 1
+                ranks.alive = False
+                ranks.exit_code = 1
                 self.cluster.record_fault()
 
         self.later(self.cluster.random.uniform(*LOAD_SECONDS), loaded)
@@ -473,14 +497,17 @@ class SimulatedPod:
         assert ranks is not None
         message = f"the loss diverged at step {step}"
         ranks.rollback = Rollback(message=message, to_step=max(0, step - 2), skip=Skip(start=step - 1, end=step + 1))
-        ranks.alive, ranks.exit_code = False, 1
+        ranks.alive = False
+        ranks.exit_code = 1
         self.act()
 
     def completed(self, step: int) -> None:
         """Record a step that all ranks completed, and schedule a snapshot if one is due."""
         ranks = self.ranks
         assert ranks is not None
-        ranks.step, ranks.phase, ranks.moved_at = step, Phase.STEP, self.cluster.clock.now
+        ranks.step = step
+        ranks.phase = Phase.STEP
+        ranks.moved_at = self.cluster.clock.now
         last = step >= self.cluster.steps
         persist = step % self.cluster.persist_every == 0 or last
         takes_snapshots = self.cluster.makes_automatic_saves or not self.cluster.has_directory
@@ -497,7 +524,8 @@ class SimulatedPod:
             if self.cluster.replicates:
                 self.later(REPLICATION_SECONDS, self._replicate)
             if last:
-                ranks.alive, ranks.exit_code = False, 0
+                ranks.alive = False
+                ranks.exit_code = 0
             if not self.is_volume_blocked:
                 self.cluster.on_snapshot(self)
 
@@ -518,7 +546,8 @@ class SimulatedPod:
     def kill_rank(self) -> bool:
         if self.ranks is None or not self.ranks.alive:
             return False
-        self.ranks.alive, self.ranks.exit_code = False, -9
+        self.ranks.alive = False
+        self.ranks.exit_code = -9
         self.act()
         return True
 
@@ -531,7 +560,8 @@ class SimulatedPod:
             ranks.hangs_at = "team/train.py:40 main"
         else:
             ranks.error = "ValueError: bad record" if bug.symptom is Symptom.EXCEPTION else ""
-            ranks.alive, ranks.exit_code = False, 1 if ranks.error else -9
+            ranks.alive = False
+            ranks.exit_code = 1 if ranks.error else -9
         self.act()
 
     def restart_container(self) -> None:
@@ -610,7 +640,8 @@ class SimulatedPod:
             self.cluster.report(self.uid, report)
 
     def _describe_use(self) -> CheckpointUse | None:
-        ranks, restored = self.ranks, self.restored
+        ranks = self.ranks
+        restored = self.restored
         if not self.cluster.is_script or ranks is None or restored is None:
             return None
         evidence = ResumeEvidence(
@@ -626,7 +657,8 @@ class SimulatedPod:
 
     def _diagnostics(self) -> Diagnostics | None:
         """Return stack traces if the current directive requests diagnostics."""
-        directive, ranks = self.directive, self.ranks
+        directive = self.directive
+        ranks = self.ranks
         if (
             directive is None
             or ranks is None

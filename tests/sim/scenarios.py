@@ -113,11 +113,14 @@ class Scenario:
             cluster: Cluster = QueuedCluster(seed=self.seed, spec=spec, queue="team" if self.has_queue else None)
         else:
             cluster = Cluster(seed=self.seed, spec=spec)
-        cluster.script_steps, cluster.saves_on_sigterm = self.steps, self.saves_on_sigterm
+        cluster.script_steps = self.steps
+        cluster.saves_on_sigterm = self.saves_on_sigterm
         cluster.makes_automatic_saves = self.makes_automatic_saves
         cluster.honors_grace_period = self.honors_grace_period
-        cluster.spare_nodes, cluster.too_small = self.spare_nodes, self.too_small
-        cluster.memory_every, cluster.upload_seconds = self.memory_every, self.upload_seconds
+        cluster.spare_nodes = self.spare_nodes
+        cluster.too_small = self.too_small
+        cluster.memory_every = self.memory_every
+        cluster.upload_seconds = self.upload_seconds
         if self.earlier_run:
             cluster.add_previous_run(steps=(6, 12, 18))
         for at, fault in self.faults:

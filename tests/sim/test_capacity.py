@@ -26,7 +26,8 @@ RELEASE: dict[str, Any] = {"scheduling": {"releaseAfterSeconds": TIMEOUT_SECONDS
 def start_training(nodes: int = 3, peers: int = 1, **spec: Any) -> Cluster:
     """Start a job whose newest snapshot exists only in memory."""
     cluster = Cluster(seed=1, spec=make_spec(nodes=nodes, steps=NEVER, peers=peers, **spec))
-    cluster.memory_every, cluster.persist_every = 4, NEVER
+    cluster.memory_every = 4
+    cluster.persist_every = NEVER
     wait_until(cluster, lambda: cluster.status.highest_step >= 10)
     return cluster
 
@@ -80,7 +81,8 @@ def test_growth_is_abandoned_without_loss_if_the_store_is_down() -> None:
     cluster = start_training(**ELASTIC)
     fail_node(cluster, 2)
     wait_for_training(cluster, nodes=2)
-    lost_steps, cluster.store.up = cluster.status.lost_steps, False
+    lost_steps = cluster.status.lost_steps
+    cluster.store.up = False
     cluster.failed_nodes.clear()
     wait_for_training(cluster, nodes=2)
     assert cluster.status.lost_steps == lost_steps
@@ -92,7 +94,8 @@ def test_shrunk_job_resumes_at_full_size_after_a_suspension() -> None:
     wait_for_training(cluster, nodes=2)
     cluster.suspended = True
     wait_until(cluster, lambda: cluster.status.state is State.SUSPENDED)
-    cluster.suspended, cluster.failed_nodes = False, set()
+    cluster.suspended = False
+    cluster.failed_nodes = set()
     wait_for_training(cluster, nodes=3)
 
 
@@ -159,12 +162,14 @@ def test_edit_ends_the_backoff() -> None:
 
 def start_deadlock(sizes: list[int], capacity: int, *, quota: bool, **spec: Any) -> list[Cluster]:
     """Start jobs so that each gets one pod and none is left."""
-    clock, jobs = Clock(), list[Cluster]()
+    clock = Clock()
+    jobs = list[Cluster]()
     names = {f"node{number}" for number in range(sum(sizes))}
     for number, nodes in enumerate(sizes):
         job_spec = make_spec(nodes=nodes, steps=4, **spec)
         job = Cluster(seed=number, spec=job_spec, clock=clock, name=f"job-{number}", pod_quota=0 if quota else None)
-        job.spare_nodes, job.neighbors = len(names) - nodes, list(jobs)
+        job.spare_nodes = len(names) - nodes
+        job.neighbors = list(jobs)
         for other in jobs:
             other.neighbors.append(job)
         jobs.append(job)

@@ -38,7 +38,8 @@ def test_lasting_signals_move_pods_in_turns() -> None:
 def test_failure_and_termination_leave_a_flagged_node_at_once() -> None:
     for has_failed in (True, False):
         cluster = start_limited_job()
-        cluster.flagged_nodes, flagged_at = {"node1": FLAG}, cluster.clock.now
+        cluster.flagged_nodes = {"node1": FLAG}
+        flagged_at = cluster.clock.now
         if has_failed:
             kill_rank(cluster, 1)
         else:

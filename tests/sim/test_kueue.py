@@ -34,7 +34,9 @@ from tests.sim.scenarios import Scenario, find_violation
 def start_training(**spec: Any) -> QueuedCluster:
     """Start a job that takes no regular checkpoints, so that only a final one can preserve its steps."""
     cluster = QueuedCluster(seed=1, spec=make_spec(nodes=2, steps=NEVER, **spec), honors_grace_period=True)
-    cluster.spare_nodes, cluster.memory_every, cluster.persist_every = 3, NEVER, NEVER
+    cluster.spare_nodes = 3
+    cluster.memory_every = NEVER
+    cluster.persist_every = NEVER
     wait_until(cluster, lambda: has_reached_step(cluster, 20))
     return cluster
 
@@ -64,7 +66,9 @@ def test_time_in_the_queue_does_not_count_toward_deadlines() -> None:
 @pytest.mark.parametrize("crash", [None, "after-persist", "after-act"])
 def test_preempted_job_saves_releases_and_resumes(crash: str | None) -> None:
     cluster = start_training()
-    cluster.has_quota, cluster.crash_next, cluster.upload_seconds = False, crash, (20, 20)
+    cluster.has_quota = False
+    cluster.crash_next = crash
+    cluster.upload_seconds = (20, 20)
     preempt_job(cluster)
     wait_until(cluster, lambda: cluster.status.message == "Waiting in queue team: insufficient quota.")
     assert Reason.PREEMPTED in cluster.reasons and not cluster.pods
@@ -145,7 +149,8 @@ def test_simulation_detects_a_replacement_above_the_quota(monkeypatch: pytest.Mo
 
 def finish_and_keep_pods(cluster: QueuedCluster) -> None:
     cluster.edit(runPolicy={"cleanPodPolicy": "None"}, watchdog={"restarts": {"max": 0}})
-    cluster.memory_every, cluster.upload_seconds = 1, (20, 20)
+    cluster.memory_every = 1
+    cluster.upload_seconds = (20, 20)
     advance_clock(cluster, 3)
     kill_rank(cluster, 1)
     wait_until(cluster, lambda: cluster.status.state is State.FAILED)
@@ -153,7 +158,8 @@ def finish_and_keep_pods(cluster: QueuedCluster) -> None:
 
 def toggle_suspension(cluster: QueuedCluster) -> None:
     """Each change of the cause would begin a new stop with a new deadline."""
-    cluster.store.up, cluster.suspended = False, not cluster.suspended
+    cluster.store.up = False
+    cluster.suspended = not cluster.suspended
     cluster.clock.after(100, lambda: toggle_suspension(cluster))
 
 

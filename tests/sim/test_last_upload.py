@@ -19,7 +19,8 @@ def run_until(cluster: Cluster, condition: Callable[[], bool]) -> None:
 def finish_script(cluster_type: type[Cluster] = Cluster) -> Cluster:
     cluster = cluster_type(seed=1, spec=make_spec(nodes=2, steps=STEPS, workload=Workload.DIRECTORY_SCRIPT))
     cluster.script_steps = cluster.memory_every = cluster.persist_every = STEPS
-    cluster.upload_seconds, cluster.honors_grace_period = (30, 30), True
+    cluster.upload_seconds = (30, 30)
+    cluster.honors_grace_period = True
     run_until(cluster, lambda: cluster.status.success is not None)
     return cluster
 

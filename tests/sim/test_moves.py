@@ -101,7 +101,8 @@ def test_canceled_move_deletes_the_replacement() -> None:
 @pytest.mark.parametrize(("spare_nodes", "upload_seconds"), [(0, 1), (1, 90)], ids=["no capacity", "no time"])
 def test_terminating_node_is_drained_without_a_ready_replacement(spare_nodes: int, upload_seconds: int) -> None:
     cluster = start_training(spare_nodes, upload_seconds)
-    old, tainted_at = slot(cluster, 1), cluster.clock.now
+    old = slot(cluster, 1)
+    tainted_at = cluster.clock.now
     taint(cluster, "node1")
     wait_until(cluster, lambda: cluster.pods[old.uid].deleting)
     assert len(cluster.actors) == 2 and cluster.clock.now - tainted_at < 5

@@ -24,7 +24,8 @@ from tests.sim.cluster import Cluster, make_spec
 def measure_node_loss(pod_quota: int | None, spares: int = 0) -> float:
     """Return the simulated seconds from the loss of a node until the job trains again and has all of its spares."""
     cluster = Cluster(seed=1, spec=make_spec(nodes=3, steps=NEVER, watchdog={"spares": spares}), pod_quota=pod_quota)
-    cluster.spare_nodes, cluster.has_slow_removal = 2, True
+    cluster.spare_nodes = 2
+    cluster.has_slow_removal = True
     wait_until(cluster, lambda: has_reached_step(cluster, 80))
     lost_at = cluster.clock.now
     fail_node(cluster, 1)
@@ -76,7 +77,9 @@ def test_quota_that_another_workload_has_taken_is_reported() -> None:
 
 def test_pod_that_found_no_other_node_does_not_leave_again() -> None:
     cluster = start_training(spare_nodes=1, upload_seconds=1)
-    cluster.pod_quota, cluster.too_small, cluster.flagged_nodes["node1"] = 2, True, FLAG
+    cluster.pod_quota = 2
+    cluster.too_small = True
+    cluster.flagged_nodes["node1"] = FLAG
     cluster.record_fault()
     advance_clock(cluster, 400)
     assert (cluster.status.attempt, cluster.status.state) == (2, State.RUNNING)

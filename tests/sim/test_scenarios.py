@@ -45,7 +45,8 @@ def test_crashes_during_snapshots_do_not_mix_attempts() -> None:
 
 
 def _crash_between_snapshots(cluster: Cluster, copy: CheckpointId, first: int, second: int) -> None:
-    slot(cluster, first).snapshot_seconds, slot(cluster, second).snapshot_seconds = (0.0, 0.0), (0.3, 0.3)
+    slot(cluster, first).snapshot_seconds = (0.0, 0.0)
+    slot(cluster, second).snapshot_seconds = (0.3, 0.3)
     wait_until(cluster, lambda: copy in slot(cluster, first).memory)
     assert copy not in slot(cluster, second).memory
     kill_rank(cluster, second)
@@ -102,7 +103,8 @@ def test_graceful_pod_deletion_loses_no_steps() -> None:
 def test_drain_between_attempts_uploads_snapshots(cause: str) -> None:
     """S3 starts empty, and no rank is running to write a final checkpoint."""
     cluster = start_cluster(persist_every=NEVER)
-    cluster.upload_seconds, cluster.spare_nodes = (0.5, 1.5), 1
+    cluster.upload_seconds = (0.5, 1.5)
+    cluster.spare_nodes = 1
     wait_until(cluster, lambda: has_reached_step(cluster, 10))
     kill_rank(cluster, 1)
     wait_until(cluster, lambda: cluster.status.attempt == 2)
@@ -146,7 +148,8 @@ def test_operator_crash_around_status_write_repeats_nothing(moment: str, write: 
 @pytest.mark.parametrize("dies", [False, True], ids=["no fault", "a rank dies"])
 def test_ten_minutes_without_an_operator(dies: bool) -> None:
     """Nothing changes for a running job; what fails meanwhile is recovered within 15 s of the operator's return."""
-    away_seconds, returns_within = 600, 15
+    away_seconds = 600
+    returns_within = 15
     cluster = Cluster(seed=1, spec=make_spec(nodes=2, steps=round(1.5 * away_seconds / STEP_SECONDS)))
     wait_until(cluster, lambda: has_reached_step(cluster, 10))
     cluster.stop_operator()
@@ -244,7 +247,8 @@ def test_restart_does_not_wait_for_pod_termination() -> None:
     """A lost pod may never terminate. The other pods restart their ranks in place."""
     cluster = start_cluster(nodes=3)
     wait_until(cluster, lambda: has_reached_step(cluster, 20))
-    old, since = slot(cluster, 1), cluster.clock.now
+    old = slot(cluster, 1)
+    since = cluster.clock.now
     cluster.record_fault()
     cluster.delete_pod(old.uid, grace_seconds=NEVER)
     wait_until(cluster, lambda: len(starts(cluster)) == 2)
@@ -276,7 +280,8 @@ def test_spare_on_the_only_free_node_is_promoted() -> None:
 @pytest.mark.parametrize(("spare_nodes", "too_small", "moves"), [(0, False, 0), (1, False, 1), (1, True, 0)])
 def test_ranks_that_fail_twice_on_a_node_go_to_another(spare_nodes: int, too_small: bool, moves: int) -> None:
     cluster = start_cluster()
-    cluster.spare_nodes, cluster.too_small = spare_nodes, too_small
+    cluster.spare_nodes = spare_nodes
+    cluster.too_small = too_small
     wait_until(cluster, lambda: has_reached_step(cluster, 8))
     kill_rank(cluster, 1)
     wait_until(cluster, lambda: has_reached_step(cluster, 14, attempt=2))

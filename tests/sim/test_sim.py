@@ -84,7 +84,8 @@ def test_every_pair_of_features_is_drawn_together() -> None:
 
 
 def test_scenario_is_deterministic() -> None:
-    first, second = generate_scenario(7).start(), generate_scenario(7).start()
+    first = generate_scenario(7).start()
+    second = generate_scenario(7).start()
     assert find_violation(first) is find_violation(second) is None
     assert first.event_log == second.event_log
 

@@ -41,7 +41,9 @@ def test_stop_loses_no_steps_although_the_operator_crashes(interruption: str, wo
     cluster_type = QueuedCluster if cause is StopCause.PREEMPTION else Cluster
     spec = make_spec(nodes=2, steps=NEVER, workload=workload)
     cluster = cluster_type(seed=1, spec=spec, script_steps=NEVER, honors_grace_period=True, spare_nodes=1)
-    cluster.memory_every, cluster.persist_every, cluster.upload_seconds = NEVER, NEVER, (8, 12)
+    cluster.memory_every = NEVER
+    cluster.persist_every = NEVER
+    cluster.upload_seconds = (8, 12)
     wait_until(cluster, lambda: has_reached_step(cluster, 5))
     ranks = slot(cluster, 0).ranks
     interrupt(cluster)

@@ -9,7 +9,8 @@ from tests.sim.cluster import Cluster, make_spec
 def create_job() -> Cluster:
     """Return a job that takes no regular checkpoints, so that only a final one can preserve its steps."""
     cluster = Cluster(seed=1, spec=make_spec(nodes=2, steps=NEVER, runPolicy={"activeDeadlineSeconds": 60}))
-    cluster.memory_every, cluster.persist_every = NEVER, NEVER
+    cluster.memory_every = NEVER
+    cluster.persist_every = NEVER
     return cluster
 
 

@@ -25,7 +25,8 @@ def get_ignored_message(cluster: Cluster) -> str:
 @pytest.mark.parametrize("crash", [None, "after-persist", "after-act"])
 def test_update_replaces_all_pods_and_loses_no_steps(crash: str | None) -> None:
     cluster = start_training(spare_nodes=1, upload_seconds=20, watchdog={"spares": 1})
-    old, cluster.crash_next = slot(cluster, 0).ranks, crash
+    old = slot(cluster, 0).ranks
+    cluster.crash_next = crash
     cluster.edit(image="new")
     wait_for_image(cluster, "new")
     assert old is not None and cluster.status.restored is not None
@@ -50,7 +51,8 @@ def test_update_corrects_an_image_that_cannot_be_pulled() -> None:
 
 def test_undoing_an_edit_keeps_the_pods() -> None:
     cluster = start_training(spare_nodes=0)
-    pods, image = set(cluster.pods), cluster.spec.image
+    pods = set(cluster.pods)
+    image = cluster.spec.image
     cluster.edit(image="new")
     wait_until(cluster, lambda: cluster.status.reason == Reason.UPDATING)
     advance_clock(cluster, 10)
@@ -61,7 +63,8 @@ def test_undoing_an_edit_keeps_the_pods() -> None:
 
 def test_invalid_edit_neither_stops_training_nor_reaches_a_pod() -> None:
     cluster = start_training(spare_nodes=1, upload_seconds=1)
-    pods, cluster.spec_error = set(cluster.pods), "podTemplate is wrong"
+    pods = set(cluster.pods)
+    cluster.spec_error = "podTemplate is wrong"
     cluster.edit(image="wrong", watchdog={"spares": 1})
     kill_rank(cluster, 1)
     advance_clock(cluster, 60)
@@ -95,7 +98,8 @@ def test_edit_that_is_invalid_outside_the_pod_template_is_never_applied(interrup
 
 def test_update_waits_until_uploads_work_again() -> None:
     cluster = start_training(spare_nodes=0, upload_seconds=1)
-    pods, cluster.store.up = set(cluster.pods), False
+    pods = set(cluster.pods)
+    cluster.store.up = False
     cluster.edit(image="new")
     advance_clock(cluster, 600)
     assert (cluster.status.state, set(cluster.pods)) == (State.RUNNING, pods), cluster.format_log()

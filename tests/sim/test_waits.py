@@ -46,7 +46,8 @@ def test_pod_with_a_blocked_volume_is_reported_and_replaced() -> None:
 
 def test_blocked_pod_is_kept_while_it_holds_the_only_copy_of_a_checkpoint() -> None:
     cluster = start_training()
-    cluster.memory_every, cluster.persist_every = 1, NEVER
+    cluster.memory_every = 1
+    cluster.persist_every = NEVER
     wait_until(cluster, lambda: has_reached_step(cluster, 30))
     pods = set(cluster.pods)
     block_and_restart(cluster)
@@ -87,7 +88,8 @@ def test_job_continues_without_a_pod_that_never_terminates(
 
 def block_unsaved_snapshot(cluster: Cluster) -> None:
     """Block a volume that holds a snapshot that is newer than the stored checkpoint."""
-    cluster.memory_every, cluster.persist_every = 1, NEVER
+    cluster.memory_every = 1
+    cluster.persist_every = NEVER
     wait_until(cluster, lambda: has_reached_step(cluster, 30))
     slot(cluster, 1).is_volume_blocked = True
 

@@ -75,8 +75,13 @@ class Uploader:
     def reboot(self) -> None:
         """Discard the state that does not survive an agent restart."""
         self.pending &= self.actor.memory
-        self.uncommitted, self.committed, self.attempt, self.lineage = set(), None, 0, ()
-        self.confirmed_at, self.saved_replicas, self.pending_replicas = -1e9, set(), set()
+        self.uncommitted = set()
+        self.committed = None
+        self.attempt = 0
+        self.lineage = ()
+        self.confirmed_at = -1e9
+        self.saved_replicas = set()
+        self.pending_replicas = set()
 
     def resume(self, directive: Directive, local_attempt: int) -> None:
         """Resume the uploads that were pending before the agent restarted."""
@@ -92,13 +97,16 @@ class Uploader:
         if self.attempt != directive.attempt:
             self.committed = None
             self.confirmed_at = now
-        self.saved_replicas, self.pending_replicas = set(), set()
+        self.saved_replicas = set()
+        self.pending_replicas = set()
         if self.actor.slot != 0:
             self.uncommitted = set()
         self._set_lineage(directive.attempt, directive)
 
     def _set_lineage(self, tip: int, directive: Directive) -> None:
-        self.attempt, self.lineage, self.keep = tip, directive.lineage, directive.keep
+        self.attempt = tip
+        self.lineage = directive.lineage
+        self.keep = directive.keep
         limits = find_fork_steps(tip, directive.lineage)
         self.pending = {checkpoint for checkpoint in self.pending if is_on_lineage(checkpoint, limits)}
         self.uncommitted = {checkpoint for checkpoint in self.uncommitted if is_on_lineage(checkpoint, limits)}
@@ -114,7 +122,8 @@ class Uploader:
 
     def confirm(self, directive: Directive, now: float) -> None:
         if directive.attempt == self.attempt:
-            self.confirmed_at, self.keep = now, directive.keep
+            self.confirmed_at = now
+            self.keep = directive.keep
 
     def save(self, checkpoint: CheckpointId) -> None:
         """Mark an existing snapshot for upload."""

@@ -32,7 +32,8 @@ from tests.support import builders
 from tests.support.builders import KINDS, NOW
 
 TRAINER: dict[str, Any] = {"training": {"steps": 100_000}}
-SCRIPT, BARE_SCRIPT = KINDS["script with a directory"], KINDS["script without a store"]
+SCRIPT = KINDS["script with a directory"]
+BARE_SCRIPT = KINDS["script without a store"]
 BUG = "ValueError: bad record"
 SLOTS = (0, 1)
 
@@ -148,7 +149,8 @@ class FailingJob:
         return self.reconcile(*(self.report(slot) for slot in self.pods))
 
     def report(self, slot: int, step: int | None = None, code: int | None = None, **fields: Any) -> Report:
-        attempt, state = self.status.attempt, AgentState.QUIESCED
+        attempt = self.status.attempt
+        state = AgentState.QUIESCED
         if step is not None:
             state = AgentState.RUNNING if code is None else AgentState.EXITED
             fields["ranks"] = (RankState(rank=slot, phase=Phase.STEP, step=step, exit_code=code, **self.rank),)

@@ -21,7 +21,8 @@ MAX_BUSY_CORES = 0.5
 INTERVAL_SECONDS = 5.0
 SETTLING_INTERVALS = 12
 """The intervals to wait for an idle host. A cluster that has just started is busy for a while."""
-INIT_PID, KERNEL_THREADS_PID = 1, 2
+INIT_PID = 1
+KERNEL_THREADS_PID = 2
 
 
 class BusyHostError(Exception):
@@ -94,7 +95,8 @@ class Monitor:
         """Wait until the host has been idle for one interval. Raises BusyHostError if it stays busy."""
         for _ in range(SETTLING_INTERVALS):
             time.sleep(INTERVAL_SECONDS)
-            first, self._last = self._last, self.take_sample()
+            first = self._last
+            self._last = self.take_sample()
             load = find_load_before(first, self._last)
             if load is None:
                 return
@@ -104,13 +106,15 @@ class Monitor:
         """Judge the time since the last sample, unless it is so short that a brief spike would dominate it."""
         with self._lock:
             if time.monotonic() - self._last.at >= INTERVAL_SECONDS / 2:
-                first, self._last = self._last, self.take_sample()
+                first = self._last
+                self._last = self.take_sample()
                 self.load = self.load or find_load_during(first, self._last)
 
     def reset(self, load: str | None) -> None:
         """Begin a new interval, and replace what was found so far with `load`."""
         with self._lock:
-            self._last, self.load = self.take_sample(), load
+            self._last = self.take_sample()
+            self.load = load
 
 
 def _is_infrastructure(process: psutil.Process) -> bool:
@@ -129,7 +133,8 @@ _monitors: list[Monitor] = []
 @contextmanager
 def watch_host() -> Iterator[None]:
     """Monitor the host while a benchmark runs. Raises BusyHostError if it is busy before or during the context."""
-    monitor, finished = Monitor(), threading.Event()
+    monitor = Monitor()
+    finished = threading.Event()
     monitor.require_idle_host()
 
     def sample_periodically() -> None:
@@ -162,7 +167,8 @@ def take_disturbance() -> str | None:
     load = None
     for monitor in _monitors:
         monitor.update()
-        load, monitor.load = load or monitor.load, None
+        load = load or monitor.load
+        monitor.load = None
     return load
 
 

@@ -27,7 +27,8 @@ def pack_snapshot(files: Mapping[str, str], others: Iterable[tarfile.TarInfo] = 
             archive.addfile(member)
         for name, text in files.items():
             member = tarfile.TarInfo(name)
-            member.size, member.mode = len(text.encode()), 0o755 if text.startswith("#!") else 0o644
+            member.size = len(text.encode())
+            member.mode = 0o755 if text.startswith("#!") else 0o644
             archive.addfile(member, io.BytesIO(text.encode()))
     return f"sha256:{hashlib.sha256(buffer.getvalue()).hexdigest()}", gzip.compress(buffer.getvalue())
 

@@ -48,7 +48,8 @@ def create_source(
     """`storage` keeps the automatic saves, or is a directory for them."""
     if isinstance(storage, Path):
         storage = AutomaticSaveStorage(config, storage / "memory", storage / "disk")
-    requester, group = SaveRequester(Orders()), group or PodGroup()
+    requester = SaveRequester(Orders())
+    group = group or PodGroup()
     return ScriptSource(
         config,
         run,
@@ -68,7 +69,8 @@ class Script(ProcessObserver):
 
     def __init__(self, root: Path) -> None:
         super().__init__(root, 1)
-        self.root, self.activity = root, Activity()
+        self.root = root
+        self.activity = Activity()
         self.open_files: dict[str, Access] = {}
         self.after_listing: Callable[[], object] = lambda: None
 
@@ -96,7 +98,8 @@ class Script(ProcessObserver):
         self.report(open_saves=(str(self.root / name),), is_saving=True, is_saving_state=True)
 
     def finish_save(self, scope: Scope = Scope.FILES, *, is_declared: bool = False) -> None:
-        (path,), (step,) = self.activity.open_saves, self.activity.steps
+        (path,) = self.activity.open_saves
+        (step,) = self.activity.steps
         earlier = [other for save in self.activity.saves if save.observed_step == step for other in save.paths]
         save = Save(path, scope, None if scope is Scope.FILES else step, (), step, is_declared, (*earlier, path))
         self.report(open_saves=(), is_saving=False, is_saving_state=False, saves=(save,))
@@ -122,7 +125,9 @@ class _Group(PodGroup):
 
 class Pod:
     def __init__(self, job: "SavingJob", root: Path) -> None:
-        self.root, self.script, self.group = root, Script(root), _Group(job.pods)
+        self.root = root
+        self.script = Script(root)
+        self.group = _Group(job.pods)
         self.config = agent_config(**{"store": job.store, "checkpoint_directory": str(root)} | job.settings)
         self.saves = create_source(self.config, job.run, job.base / "agent", group=self.group)
 
@@ -138,7 +143,9 @@ class Pod:
 class SavingJob:
     def __init__(self, base: Path, *, nodes: int = 1, is_shared: bool = False, **settings: Any) -> None:
         """`settings` are fields of the agent's configuration. The first attempt starts at once."""
-        self.base, self.settings, self.now = base, {"nodes": nodes, **settings}, 0.0
+        self.base = base
+        self.settings = {"nodes": nodes, **settings}
+        self.now = 0.0
         (base / "store").mkdir(parents=True)
         self.store = StoreConfig(bucket="store", prefix="run", directory=str(base / "store"), concurrency=1)
         self.run = CheckpointRepository(
@@ -156,7 +163,8 @@ class SavingJob:
 
     def start(self, at_most_step: float = float("inf")) -> CheckpointId | None:
         """Begin an attempt from the checkpoint that the operator would select, and return that."""
-        parent, attempt = len(self.lineage) or None, len(self.lineage) + 1
+        parent = len(self.lineage) or None
+        attempt = len(self.lineage) + 1
         directives = [Directive(attempt=attempt, run=True, slot=slot, parent=parent) for slot in range(len(self.pods))]
         local = set.intersection(
             *(set(pod.saves.verify(item)) for pod, item in zip(self.pods, directives, strict=True))
@@ -170,8 +178,10 @@ class SavingJob:
             pod.group.listeners = cast(Any, {slot: other.saves.holdings for slot, other in enumerate(self.pods)})
             restore = Restore(checkpoint=checkpoint, tier=Tier.STORE) if checkpoint else None
             pod.saves.prepare(msgspec.structs.replace(directive, lineage=self.lineage, restore=restore), lambda: True)
-            pod.saves.last_started, pod.script = pod.saves.attempt, Script(pod.root)
-            pod.watcher.processes, pod.watcher._clock = pod.script, lambda: self.now
+            pod.saves.last_started = pod.saves.attempt
+            pod.script = Script(pod.root)
+            pod.watcher.processes = pod.script
+            pod.watcher._clock = lambda: self.now
 
         run_concurrently(prepare, directives)
         watchers = [pod.watcher for pod in self.pods]

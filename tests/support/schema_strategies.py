@@ -55,7 +55,8 @@ def from_schema(node: Json, definitions: Json) -> Strategy:
     if INT_OR_STRING in node:
         return st.integers(node["minimum"], node["maximum"]) | st.just("Auto")
     if "minimum" in node:
-        low, high = node["minimum"], node["maximum"]
+        low = node["minimum"]
+        high = node["maximum"]
         return _SCALARS[node["type"]].map(lambda value: min(max(value, low), high)) | st.sampled_from([low, high])
     match node["type"]:
         case "string":

@@ -15,8 +15,11 @@ from ciuic_store.snapshots.shard_format import ShardIdentity, TensorSpec, build_
 Array = npt.NDArray[np.float32]
 
 NORM = "model.norm.weight"
-GATE_UP, DOWN = "model.layers.1.mlp.experts.gate_up_proj", "model.layers.1.mlp.experts.down_proj"
-EXPERTS, WIDTH, INNER = 2, 3, 5
+GATE_UP = "model.layers.1.mlp.experts.gate_up_proj"
+DOWN = "model.layers.1.mlp.experts.down_proj"
+EXPERTS = 2
+WIDTH = 3
+INNER = 5
 SHAPES = {NORM: (3,), GATE_UP: (EXPERTS, 2 * INNER, WIDTH), DOWN: (EXPERTS, WIDTH, INNER)}
 GROUPS = [[NORM, DOWN], [GATE_UP]]
 BIAS = "model.layers.1.mlp.gate.e_score_correction_bias"

@@ -50,7 +50,8 @@ def test_each_reported_value_enters_the_history_once(pod: Pod) -> None:
         {"准确率/验证": 1, "accuracy": None},
         {"accuracy": 0.5, "reward": math.nan},
     ]
-    samples, previous = [], None
+    samples = []
+    previous = None
     for step, values in enumerate(calls, start=1):
         progress.step(step, **values)
         metrics = pod.report()

@@ -73,7 +73,8 @@ def test_script_without_step_reports_is_not_stalled(record: Path) -> None:
 
 
 def test_unforked_script_supports_diagnostics(record: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer, allowed = tmp_path / "collectives", []
+    answer = tmp_path / "collectives"
+    allowed = []
     monkeypatch.setenv(flight_recorder.ENV, str(answer))
     monkeypatch.setattr(ptrace, "allow_tracing", lambda: allowed.append(True))
     progress.step(1)

@@ -69,7 +69,8 @@ def build_command(module: str, directory: Path, *arguments: str, memory_mib: int
     python_path = ":".join(str(sources / name) for name in (*SOURCE_DIRECTORIES, "."))
     command = ["/usr/bin/env", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", f"PYTHONPATH={python_path}", sys.executable]
     initramfs = _build_initramfs(system, directory, [*command, "-m", module, *arguments])
-    console, output = directory / "console.log", directory / "output.json"
+    console = directory / "console.log"
+    output = directory / "output.json"
     return [
         "qemu-system-x86_64", "-accel", "tcg", "-cpu", "Nehalem", "-m", str(memory_mib),
         "-nodefaults", "-display", "none", "-no-reboot", "-serial", f"file:{console}", "-serial", f"file:{output}",
@@ -110,7 +111,8 @@ def install_system(layout: Layout) -> Path:
     with locking.exclusive(layout, "vm.lock"), tempfile.TemporaryDirectory(dir=layout.cache) as temporary:
         if system.exists():
             return system
-        downloads, staging = Path(temporary, "downloads"), Path(temporary, "system")
+        downloads = Path(temporary, "downloads")
+        staging = Path(temporary, "system")
         archives = images.download_debian_packages(layout, "amd64", ("linux-image-amd64", "busybox-static"), downloads)
         for archive in (*archives.glob("linux-image-*.deb"), *archives.glob("busybox-static_*.deb")):
             _run("dpkg-deb", "--extract", archive, staging)
@@ -132,7 +134,8 @@ def _copy_sources(destination: Path) -> Path:
 
 
 def _build_initramfs(system: Path, directory: Path, command: list[str]) -> Path:
-    tree, archive = directory / "initramfs", directory / "initramfs.cpio"
+    tree = directory / "initramfs"
+    archive = directory / "initramfs.cpio"
     tree.mkdir()
     shutil.copy(system / "bin/busybox", tree)
     shutil.copy(Path(__file__).with_name("guest") / "init", tree)

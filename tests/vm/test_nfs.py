@@ -43,7 +43,8 @@ Mount = Callable[[str, str, Path], AbstractContextManager[None]]
 @pytest.fixture(scope="module")
 def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Extract the NFS programs. Installing them would start a server on the host."""
-    layout, directory = Layout.from_environment(), tmp_path_factory.mktemp("nfs")
+    layout = Layout.from_environment()
+    directory = tmp_path_factory.mktemp("nfs")
     packages.ensure(layout, LIBRARIES)
     packages.update_index(layout)
     for name in ("nfs-kernel-server", "nfs-common", "rpcbind"):
@@ -53,8 +54,10 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def mount(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mount]:
-    directory, (port,) = tmp_path_factory.mktemp("guest"), api_server.free_ports(1)
-    key, output = directory / "key", directory / "output.json"
+    directory = tmp_path_factory.mktemp("guest")
+    (port,) = api_server.free_ports(1)
+    key = directory / "key"
+    output = directory / "output.json"
     key.write_bytes(secrets.token_bytes())
     access = (str(port), str(key))
     command = machine.build_command(nfs.__name__, directory, str(programs), BRIDGE_IP, *access, memory_mib=512)
@@ -83,7 +86,8 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
 @pytest.mark.parametrize("version", nfs.EXPORTS)
 def test_each_mount_has_its_own_cache(version: str, mount: Mount, tmp_path: Path) -> None:
     """Without such a cache, the next test would prove nothing."""
-    one, other = tmp_path / "one", tmp_path / "other"
+    one = tmp_path / "one"
+    other = tmp_path / "other"
     with mount(version, f"cache-{version}", one), mount(version, f"cache-{version}", other):
         assert not (other / "out/file").exists()
         (one / "out/new").write_text("content")

@@ -200,7 +200,8 @@ def install(layout: Layout, source: Source) -> Path:
 def _link(layout: Layout, target: Source) -> None:
     layout.bin.mkdir(parents=True, exist_ok=True)
     for name in target.executables:
-        link, points_to = layout.bin / name, layout.store / target.key / name
+        link = layout.bin / name
+        points_to = layout.store / target.key / name
         if not link.is_symlink() or link.readlink() != points_to:
             temporary = layout.bin / f".{name}.{os.getpid()}"
             temporary.unlink(missing_ok=True)

@@ -114,7 +114,9 @@ def ensure_base(layout: Layout) -> str:
     shutil.rmtree(staging, ignore_errors=True)
     staging.mkdir(parents=True)
     _run(["mount", "-t", "tmpfs", "-o", "size=2g", "base-staging", str(staging)])  # dpkg syncs every file.
-    root, layer, log = staging / "root", staging / "layer.tar", layout.log / "debootstrap.log"
+    root = staging / "root"
+    layer = staging / "layer.tar"
+    log = layout.log / "debootstrap.log"
     command = [
         "debootstrap", "--variant=minbase", f"--include={','.join(BASE_PACKAGES)}", SUITE, str(root),
         *registries.find_debian_mirror(),

@@ -113,7 +113,9 @@ def build_cleanup_script(saved: str) -> str:
 
     for line in saved.splitlines():
         if line.startswith("*"):
-            table, chains, rules = line[1:], [], []
+            table = line[1:]
+            chains = []
+            rules = []
         elif line.startswith(":"):
             chain = line[1:].split(" ")[0]
             if CLUSTER_CHAINS.match(chain):

@@ -66,7 +66,8 @@ class Progress:
         if sys.stdout.isatty():
             if now - self.started > QUIET_SECONDS and now - self._shown > 0.5:
                 print(f"\r\033[K[{now - STARTED:6.1f}s] {text}", end="", flush=True)
-                self._shown, self._on_line = now, True
+                self._shown = now
+                self._on_line = True
         elif now - self._shown > LOG_SECONDS:
             print_message(text)
             self._shown = now

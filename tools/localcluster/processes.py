@@ -17,7 +17,8 @@ from tools.localcluster.output import Failure
 
 TERM_SECONDS = 15.0
 KILL_SECONDS = 15.0
-PIDFD_SEND_SIGNAL, PIDFD_OPEN = 424, 434
+PIDFD_SEND_SIGNAL = 424
+PIDFD_OPEN = 434
 """The numbers of these system calls on x86-64 and arm64. The Python of conda is built without functions for them."""
 
 

@@ -17,7 +17,8 @@ EMPTY_SHA256 = hashlib.sha256(b"").hexdigest()
 
 def sign_request(method: str, path: str, host: str, now: datetime, access: str, secret: str) -> dict[str, str]:
     """Return the AWS Signature Version 4 headers for a request without a body or query string."""
-    stamp, day = now.strftime("%Y%m%dT%H%M%SZ"), now.strftime("%Y%m%d")
+    stamp = now.strftime("%Y%m%dT%H%M%SZ")
+    day = now.strftime("%Y%m%d")
     headers = {"host": host, "x-amz-content-sha256": EMPTY_SHA256, "x-amz-date": stamp}
     names = ";".join(headers)
     lines = "".join(f"{name}:{value}\n" for name, value in headers.items())

@@ -17,7 +17,8 @@ class ApiReader:
         if not settings.verify_ssl:  # Test servers use self-signed certificates.
             urllib3.disable_warnings(urllib3.exceptions.InsecureRequestWarning)
         api = client.ApiClient(settings)
-        self.core, self._custom = client.CoreV1Api(api), client.CustomObjectsApi(api)
+        self.core = client.CoreV1Api(api)
+        self._custom = client.CustomObjectsApi(api)
 
     def job(self, namespace: str, name: str) -> dict[str, Any]:
         """Return a DeepSeekJob, or an empty dict if it does not exist."""

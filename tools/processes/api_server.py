@@ -135,7 +135,8 @@ def running(
     url = f"https://127.0.0.1:{port}"
     # etcd has no authentication, so its sockets are files in this directory. Their names must look like addresses.
     directory.chmod(0o700)
-    etcd_url, peer_url = "unix://localhost:1", "unix://localhost:2"
+    etcd_url = "unix://localhost:1"
+    peer_url = "unix://localhost:2"
     (directory / "tokens.csv").write_text(f"{TOKEN},admin,admin,system:masters\n")
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     (directory / "sa.key").write_bytes(

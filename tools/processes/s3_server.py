@@ -15,7 +15,8 @@ from tools.localcluster import binaries
 from tools.localcluster.layout import Layout
 from tools.processes.api_server import free_ports
 
-ACCESS_KEY, SECRET_KEY = "component-key-id", "component-secret"
+ACCESS_KEY = "component-key-id"
+SECRET_KEY = "component-secret"
 UPLOADS_DIRECTORY = ".sgwtmp"
 """The server keeps unfinished uploads in this directory of a bucket."""
 UID_SUFFIX = re.compile(r"\.[0-9a-f-]{36}")

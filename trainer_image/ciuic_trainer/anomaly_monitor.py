@@ -47,7 +47,8 @@ class AnomalyMonitor:
 
         Raises DivergedError if training cannot continue, or TrainerError if this rank's device appears faulty.
         """
-        previous, location = train.guard, ""
+        previous = train.guard
+        location = ""
         bad_samples: dict[int, int] = {}
         if not result.verdict.finite:
             if weight := find_nonfinite_weight(self._stepper.engine.module, self._stepper.device.torch):
@@ -138,7 +139,8 @@ class AnomalyMonitor:
             for position in result.layout.list_micro_batches(rank)[micro_step].positions
         }
         if result.verdict is StepHealth.GRADIENT_NOT_FINITE:
-            gradient, scale = f"the gradient of {result.bad_gradient}", stepper.engine.loss_scale
+            gradient = f"the gradient of {result.bad_gradient}"
+            scale = stepper.engine.loss_scale
             if scale != 1:
                 gradient += f" under a loss scale of {scale:g} (training.deepspeed.fp16)"
             return samples, gradient

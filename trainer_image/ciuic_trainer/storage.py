@@ -104,7 +104,8 @@ class RemoteFolder:
         self._field = field
         self._timeout_seconds = timeout_seconds
         if url.startswith(RUN_SCHEME):
-            bucket, path = None, f"{run.prefix}/{url.removeprefix(RUN_SCHEME)}".strip("/")
+            bucket = None
+            path = f"{run.prefix}/{url.removeprefix(RUN_SCHEME)}".strip("/")
         else:
             bucket, _, path = self.url.removeprefix(S3_SCHEME).partition("/")
         self.prefix = f"{path}/" if path else ""
@@ -156,7 +157,8 @@ class RemoteFolder:
 
         Messages are redacted here, because the agent does not know the temporary keys that this process has fetched.
         """
-        started, reported = time.monotonic(), ""
+        started = time.monotonic()
+        reported = ""
         authenticated_at = started
         while True:
             try:
@@ -164,11 +166,13 @@ class RemoteFolder:
                 with ThreadPoolExecutor(1, "store") as thread:
                     return thread.submit(request).result()
             except StoreError as error:
-                message, now = f"{self._field}: {redact(str(error))}", time.monotonic()
+                message = f"{self._field}: {redact(str(error))}"
+                now = time.monotonic()
                 if isinstance(error, StoreAuthenticationError):
                     is_permanent = now - authenticated_at > CREDENTIAL_RENEWAL_SECONDS
                 else:
-                    is_permanent, authenticated_at = isinstance(error, (ObjectNotFoundError, StoreRejectedError)), now
+                    is_permanent = isinstance(error, (ObjectNotFoundError, StoreRejectedError))
+                    authenticated_at = now
                 if is_permanent or now - started >= self._timeout_seconds:
                     raise ConfigurationError(message) from None
             if message != reported:

@@ -179,7 +179,8 @@ class Trainer:
 
     def train_step(self) -> StepResult:
         """Run one optimizer step and advance the state. Raises DivergedError if the job must roll back."""
-        state, training = self.state, self.training
+        state = self.state
+        training = self.training
         start_time = time.monotonic()
 
         # Choose the batch size, the learning rates and the samples. Samples that have caused a bad step are left out.
@@ -219,9 +220,11 @@ class Trainer:
         with progress.phase(Phase.EVAL):
             loss = self.evaluation.loss(self.engine)
             self.device.empty_cache()
-        state.eval_loss, state.last_eval_step = loss, state.step
+        state.eval_loss = loss
+        state.last_eval_step = state.step
         if is_better(loss, state.best_eval_loss):
-            state.best_eval_loss, state.best_eval_step = loss, state.step
+            state.best_eval_loss = loss
+            state.best_eval_step = state.step
         self.progress.eval_loss(loss)
         self.log.record("eval", step=state.step, loss=float(format_fp32(loss)), best_step=state.best_eval_step)
         self.log.info(f"eval {state.step}/{self.training.steps} | held-out loss {format_fp32(loss)}")
@@ -258,7 +261,8 @@ class Trainer:
 
     def _setup_memory(self, training: Training) -> None:
         """Resolve the `Auto` settings and place the snapshots. This must happen before the model takes any memory."""
-        env, budget = self.env, measure_available_memory(self.device, self.env, training)
+        env = self.env
+        budget = measure_available_memory(self.device, self.env, training)
         self.training: Training = fit_to_memory(training, self.sources, env, budget)
         needed = budget.estimate(self.training, env.world_size)
         self._log_memory_estimate(needed)
@@ -310,7 +314,8 @@ class Trainer:
     def _setup_evaluation(self) -> None:
         """Select the evaluation samples, and forget the best loss of the restored run if it was measured on other
         data."""
-        training, state = self.training, self.state
+        training = self.training
+        state = self.state
         self.evaluation = Evaluation(self.held_out, training, self.env, self.device)
         eval_data = compute_data_digest(self.validation.sources) if self.validation else ""
         if eval_data != state.eval_data:
@@ -408,7 +413,8 @@ class Trainer:
         self.usage = UsageMeter(self.training, self.precision.dtype, self.device, self.env.world_size)
         self.profiler = Profiler(self.training.profile, self.env, self.device, self.sender, self.log)
         self.load_monitor: LoadMonitor | None = None
-        queries, warn = self.training.accumulation.prometheus, partial(self._warn, "LoadUnknown")
+        queries = self.training.accumulation.prometheus
+        warn = partial(self._warn, "LoadUnknown")
         if queries is not None and self.env.rank == 0:
             self.load_monitor = LoadMonitor(partial(read_prometheus_load, queries), warn)
         elif queries is None and self.training.accumulation.mode is AccumulationMode.DYNAMIC:
@@ -505,7 +511,8 @@ class Trainer:
 
     def _load_best(self) -> int:
         """Put the weights of the best checkpoint into the engine, and return its step."""
-        state, best = self.state, self.state.best_checkpoint
+        state = self.state
+        best = self.state.best_checkpoint
         step = state.step
         if best is not None and best.step != step:
             self.log.info(f"loading checkpoint {best.step}, which has the lowest held-out loss")
@@ -560,7 +567,8 @@ class Trainer:
         return combine_loads([GpuLoad(*row) for row in values.tolist()])
 
     def _adjust_accumulation(self) -> None:
-        state, load = self.state, self._exchange_load()
+        state = self.state
+        load = self._exchange_load()
         if load is None:
             return
         previous_factor = state.dynamic_accumulation.factor
@@ -589,7 +597,8 @@ class Trainer:
         )
 
     def _log_start(self) -> None:
-        env, step = self.env, self.state.step
+        env = self.env
+        step = self.state.step
         digests = reduce_digests(compute_state_digests(self.engine, ("parameters",)), self.device.torch)
         self.log.record(
             "start",
@@ -629,7 +638,8 @@ class Trainer:
             self.log.info(f"DeepSpeed configuration: {note}")
 
     def _report_step(self, result: StepResult, rates: LearningRates, seconds: float) -> None:
-        step, count = self.state.step, result.micro_steps
+        step = self.state.step
+        count = result.micro_steps
         tokens_per_second = result.layout.tokens / seconds
         self.progress.set_optimizer_metrics(rates.highest, result.gradient_norm)
         self.progress.step(
@@ -673,7 +683,8 @@ def apply_spec_changes(
     mixture = state.mixture.with_weights(training.data.weights(), state.consumed_samples)
     is_far_noisier = samples_per_step * BATCH_SHRINK_LIMIT < state.samples_per_step
     if mixture != state.mixture or is_far_noisier:
-        state.mixture, state.guard = mixture, reset_spike_baseline(state.guard)
+        state.mixture = mixture
+        state.guard = reset_spike_baseline(state.guard)
         state.reduce_on_plateau = reset_loss_history(state.reduce_on_plateau)
     state.samples_per_step = samples_per_step
     if state.eval_samples != held_out_samples:  # Losses on different samples are not comparable.

@@ -65,7 +65,8 @@ def download_compiler(cuda: str, channel: str, directory: Path) -> None:
     """Unpack the packages into `directory`. Raises ValueError if a checksum is wrong."""
     for package, expected in PACKAGES[cuda].items():
         with tempfile.TemporaryDirectory() as staging:
-            archive, files = Path(staging, "package.conda"), Path(staging, "files")
+            archive = Path(staging, "package.conda")
+            files = Path(staging, "files")
             url = f"{Channel(channel).base_url.rstrip('/')}/{package}.conda"
             asyncio.run(download_to_path(Client.default_client(), url, archive))
             actual = hashlib.sha256(archive.read_bytes()).hexdigest()

@@ -103,7 +103,8 @@ class Gauge:
 
     def _measure_memory(self) -> list[Limit]:
         held_bytes = self.count_held_bytes(Medium.MEMORY)
-        stats, node = cgroup_memory.read_memory_stats(), psutil.virtual_memory()
+        stats = cgroup_memory.read_memory_stats()
+        node = psutil.virtual_memory()
         held_bytes = max(held_bytes, self.count_held_bytes(Medium.MEMORY))  # A save may be growing or being deleted.
         used_bytes = max(0, stats.used_bytes - max(0, held_bytes - self._inherited_bytes))
         self._peak_memory_bytes = peak_bytes = max(self._peak_memory_bytes, used_bytes)
@@ -159,7 +160,8 @@ class Gauge:
                 for status in _stat_files(Path(path)):
                     if path != "/" or status.st_ctime_ns >= self._started_ns:
                         sizes[status.st_dev, status.st_ino] = status.st_blocks * 512
-            self._peak_disk_bytes, self._disk_scanned_at = max(self._peak_disk_bytes, sum(sizes.values())), now
+            self._peak_disk_bytes = max(self._peak_disk_bytes, sum(sizes.values()))
+            self._disk_scanned_at = now
         return self._peak_disk_bytes
 
     def _measure_volume(self, medium: Medium, name: str, margin_fraction: float, remedy: str) -> Limit:

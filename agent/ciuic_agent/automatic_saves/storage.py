@@ -31,7 +31,8 @@ from ciuic_store.snapshots.memory_tier import MemoryTierFull
 
 logger = logging.getLogger(__name__)
 
-INCOMING_DIR, RESTORED_DIR = "incoming", "restored"
+INCOMING_DIR = "incoming"
+RESTORED_DIR = "restored"
 REPLICA_PREFIX = "replica-"
 _ORDERED_RESTART_FILE = "ordered-restart"
 
@@ -60,7 +61,8 @@ class AutomaticSaveStorage:
         self._tiers: dict[str, FileTier] = {}
         self._leftovers = self._find(f"{PARTIAL_PREFIX}*")
         """The unfinished copies of the previous container."""
-        self._estimated_bytes, self._is_measured = 0, False
+        self._estimated_bytes = 0
+        self._is_measured = False
         self._medium = Medium.DISK
         """The medium that is tried first. Until the job has trained in this pod, its need for memory is unknown."""
 
@@ -139,7 +141,8 @@ class AutomaticSaveStorage:
             if tier.part_bytes is not None:
                 sizes[name.removesuffix(str(tier.slot))] = tier.part_bytes
         if estimated_bytes != self._estimated_bytes:  # Another stage of the script may save much more.
-            self._estimated_bytes, self._is_measured = estimated_bytes, False
+            self._estimated_bytes = estimated_bytes
+            self._is_measured = False
         own_bytes = sizes[OWN_PREFIX] if self._is_measured else estimated_bytes
         peer_bytes = sizes.get(REPLICA_PREFIX, own_bytes) if self._has_peer else 0
         needed_bytes = count_needed_bytes(own_bytes, peer_bytes)
@@ -170,7 +173,8 @@ class AutomaticSaveStorage:
                         self._evacuate(name, medium)
 
     def _evacuate(self, name: str, medium: Medium) -> None:
-        other, directory = _get_other(medium), self._roots[medium] / name
+        other = _get_other(medium)
+        directory = self._roots[medium] / name
         shutil.rmtree(self._roots[medium] / POOL_DIR, ignore_errors=True)
         try:
             if count_used_bytes(directory) <= self._count_free_bytes(other):

@@ -29,7 +29,8 @@ class LiveOutputs(DirectoryStore):
 
     def list(self, prefix: str) -> builtins.list[ObjectInfo]:
         """List the outputs, shallowest first. `prefix` has the patterns that select them, one in each line."""
-        patterns, found = prefix.splitlines(), dict[str, tuple[Path, ObjectInfo]]()
+        patterns = prefix.splitlines()
+        found = dict[str, tuple[Path, ObjectInfo]]()
         for root in self._roots:
             marker = get_ready_marker(root)
             if marker.parent.exists() and not marker.exists():

@@ -161,8 +161,10 @@ class OutputUploader:
 
     def _list_outputs(self, attempt: _Attempt) -> dict[str, Path]:
         """Return the files to upload by object name, in the order of their upload."""
-        found, workspace = self._source.get_outputs(), self.workspace
-        outputs, elsewhere = {}, found.files
+        found = self._source.get_outputs()
+        workspace = self.workspace
+        outputs = {}
+        elsewhere = found.files
         if workspace is not None:
             outputs = _list_workspace(workspace, found, attempt)
             elsewhere = {name: path for name, path in found.files.items() if not path.is_relative_to(workspace.root)}
@@ -183,7 +185,8 @@ def _list_workspace(workspace: Workspace, found: SourceOutputs, attempt: _Attemp
         paths = [*inside, *walk_outputs(workspace.root, lambda path: path in found.directories)]
         sizes = {path: size for path in paths if (size := _measure_output(workspace, path)) is not None}
     shallowest_first = sorted(sizes, key=lambda path: (len(path.parts), path))
-    selected, left_out = shallowest_first[:MAX_WORKSPACE_FILES], shallowest_first[MAX_WORKSPACE_FILES:]
+    selected = shallowest_first[:MAX_WORKSPACE_FILES]
+    left_out = shallowest_first[MAX_WORKSPACE_FILES:]
     if left_out:
         logger.warning("%s outputs are not uploaded, since the limit is %s", len(left_out), MAX_WORKSPACE_FILES)
         attempt.skipped += map(_make_printable, left_out[:MAX_UNSAVED])

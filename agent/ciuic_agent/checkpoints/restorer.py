@@ -53,7 +53,8 @@ class Restorer:
         """Set if the checkpoint is unusable, so that the operator must select another one."""
         self.pod_failure: AgentFailure | None = None
         """Set if the restore failed because of this pod and not because of the checkpoint."""
-        self._delayed_since, self._delay_message = math.inf, ""
+        self._delayed_since = math.inf
+        self._delay_message = ""
         """The monotonic time of the first transient restore error, and the latest error message."""
         self._started_at = math.inf
 
@@ -127,7 +128,8 @@ class Restorer:
         message = f"waiting for {subject}; last error: {error}"
         if message != self._delay_message:
             logger.warning(message)
-        self._delayed_since, self._delay_message = min(self._delayed_since, time.monotonic()), message
+        self._delayed_since = min(self._delayed_since, time.monotonic())
+        self._delay_message = message
 
     def _record_error(self, checkpoint: CheckpointId | None, error: Exception) -> None:
         """Blame an error that a retry would repeat on the checkpoint or on this pod."""

@@ -28,7 +28,8 @@ MAX_VALID_MANIFESTS = 16
 MAX_CHECKED_MANIFESTS = 32
 """A scan reads at most this many checkpoint manifests."""
 MAX_REPORTED_ATTEMPTS = 32
-MAX_REPORTED_ERRORS, MAX_ERROR_CHARACTERS = 8, 200
+MAX_REPORTED_ERRORS = 8
+MAX_ERROR_CHARACTERS = 200
 RESPONSE_TIMEOUT_SECONDS = CONNECT_SECONDS
 """The store is reported as unreachable if it does not answer the first request of a scan within this time."""
 
@@ -102,7 +103,9 @@ class RunScanner:
 
         An unresponsive store is reported while the scan is still running, so that the attempt can resume from memory.
         """
-        result, commits, pending = self._run_state, self._commits_at_scan, self._pending_scan
+        result = self._run_state
+        commits = self._commits_at_scan
+        pending = self._pending_scan
         if pending is not None and pending.is_unanswered(result):
             message = f"no response for {RESPONSE_TIMEOUT_SECONDS} s"
             result = RunState(store=StoreState.UNREACHABLE, message=message, scanned_attempt=pending.attempt)
@@ -123,7 +126,8 @@ class RunScanner:
 
         Raises RunNotOwnedError if another job or a later attempt owns the run.
         """
-        directive, store = self.directive, self._store
+        directive = self.directive
+        store = self._store
         if directive is None or store is None or not directive.claim:
             return False
         with self._claim_lock:
@@ -189,7 +193,8 @@ class RunScanner:
                 logger.warning("checkpoint store status is %s: %s", result.store, result.message)
             else:
                 logger.info("checkpoint store status is %s", result.store)
-        self._run_state, self._commits_at_scan = result, commits
+        self._run_state = result
+        self._commits_at_scan = commits
         self._pending_scan = None
 
     def _read_run_state(self, attempt: int) -> RunState:
@@ -248,10 +253,13 @@ class RunScanner:
         """Return the valid checkpoints in restore order, the errors of invalid ones, and the first compatibility
         key."""
         if self._checked_attempt != attempt:  # the failure of the previous attempt may also have destroyed checkpoints
-            self._checked, self._checked_attempt = {}, attempt
-        attempts, tip = recorded, None
+            self._checked = {}
+            self._checked_attempt = attempt
+        attempts = recorded
+        tip = None
         if (directive := self.directive) is not None:
-            attempts, tip = merge_attempts(recorded, directive.lineage), directive.parent
+            attempts = merge_attempts(recorded, directive.lineage)
+            tip = directive.parent
         if tip is None:
             tip = max((link.attempt for link in attempts), default=0)
         checkpoints = {checkpoint for checkpoint in store.list_checkpoints() if checkpoint.attempt >= run_start}

@@ -61,8 +61,10 @@ class SnapshotSource(CheckpointSource):
         """
         if directive.restore is None:
             return
-        tiers, checkpoint = self._get_buffers(), directive.restore.checkpoint
-        missing, holders = list_missing(tiers, checkpoint), dict.fromkeys(tiers, self._locate_peer(directive))
+        tiers = self._get_buffers()
+        checkpoint = directive.restore.checkpoint
+        missing = list_missing(tiers, checkpoint)
+        holders = dict.fromkeys(tiers, self._locate_peer(directive))
         with closing(PartReader(checkpoint, holders, directive.token, is_needed)) as parts:
             peer = parts if directive.restore.tier == Tier.PEER else None
             fetch_checkpoint(tiers, checkpoint, self._repository, is_needed, peer)

@@ -181,7 +181,8 @@ class CheckpointSource(ABC):
         one.
         """
         self._upload_tiers = self._get_tiers() if context.attempt else {}
-        headers, restored = self._list_headers(), context.restored
+        headers = self._list_headers()
+        restored = context.restored
         is_restored_pending = any(header.pending and header.checkpoint == restored for _, header in headers)
         for number, header in headers:
             is_superseded = restored is not None and is_restored_pending and header.checkpoint < restored

@@ -118,7 +118,8 @@ class Uploader:
         self._abandoned: set[CheckpointId] = set()
         self._slowest_shard_seconds = 0.0
         """The duration of this pod's slowest shard upload."""
-        self._size_bytes, self._bytes_per_second = 0, 0.0
+        self._size_bytes = 0
+        self._bytes_per_second = 0.0
         """The size and speed of this pod's last complete upload."""
         self._committed: CheckpointId | None = None
         self._failing_since: float | None = None
@@ -126,7 +127,8 @@ class Uploader:
         """The number of upload parts that the store had accepted at the time of the last failure."""
         self._waiting_since: float | None = None
         """The monotonic time since which uploads have been pending without any of them completing."""
-        self._parts_at_progress, self._progress_at = 0, clock()
+        self._parts_at_progress = 0
+        self._progress_at = clock()
         """The number of accepted parts, and the monotonic time at which this pod's uploads last advanced or were
         idle."""
         self._message = ""
@@ -138,7 +140,8 @@ class Uploader:
         self._inventoried_attempt: int | None = None
         self._applied_policy: tuple[int, RetentionPolicy] | None = None
         """The attempt and the policy of the last retention, if it has deleted everything that the policy allows."""
-        self._pins, self._seen_orders = ResumePins(repository), PinOrders()
+        self._pins = ResumePins(repository)
+        self._seen_orders = PinOrders()
         self._pinned_step: int | None = None
         """The `finite_step` for which a checkpoint has been pinned since the last commit."""
         self._deletions: Iterator[CheckpointId] = iter(())
@@ -165,10 +168,13 @@ class Uploader:
         """
         newest = max(filter(context.is_on_lineage, self._source.follow(context)), default=None)
         with self._lock:
-            previous, self._context = self._context, context
+            previous = self._context
+            self._context = context
             if context.attempt != previous.attempt:
-                self._committed, self._abandoned = None, set()
-                self._retention_at, self._last_gc_at = self._clock(), float("-inf")
+                self._committed = None
+                self._abandoned = set()
+                self._retention_at = self._clock()
+                self._last_gc_at = float("-inf")
             self._uncommitted = {
                 candidate: waiting
                 for candidate, waiting in self._uncommitted.items()
@@ -207,19 +213,23 @@ class Uploader:
         with self._lock:
             pending = {upload.checkpoint for upload in self._list_pending(self._context)}
             waiting = set(self._uncommitted) | pending
-            now, parts = self._clock(), self._repository.parts_uploaded
+            now = self._clock()
+            parts = self._repository.parts_uploaded
             if not pending or parts != self._parts_at_progress:
-                self._parts_at_progress, self._progress_at = parts, now
+                self._parts_at_progress = parts
+                self._progress_at = now
             if not waiting:
                 self._waiting_since = None
             elif self._waiting_since is None:
                 self._waiting_since = now
 
             failing_seconds = _measure_seconds(self._failing_since, now)
-            is_progressing, message = parts > self._parts_at_last_failure, self._message
+            is_progressing = parts > self._parts_at_last_failure
+            message = self._message
             if blocked_volume is not None and now - self._progress_at > DEADLINE_SECONDS:
                 failing_seconds = max(failing_seconds, now - self._progress_at)
-                is_progressing, message = False, f"the volume of {blocked_volume} is not responding"
+                is_progressing = False
+                message = f"the volume of {blocked_volume} is not responding"
             has_inventory = self._inventoried_attempt == self._context.attempt
             return UploadState(
                 committed=self._committed,
@@ -326,7 +336,9 @@ class Uploader:
 
     def _record_success(self) -> None:
         with self._lock:
-            since, self._failing_since, self._message = self._failing_since, None, ""
+            since = self._failing_since
+            self._failing_since = None
+            self._message = ""
             if since is not None:  # other pods could not upload during the outage either, so restart their timeout
                 for waiting in self._uncommitted.values():
                     waiting.since = self._clock()
@@ -370,7 +382,8 @@ class Uploader:
         pending = self._list_pending(context)
         if not pending:
             return False
-        checkpoint, started_at = pending[0].checkpoint, self._clock()
+        checkpoint = pending[0].checkpoint
+        started_at = self._clock()
         running: dict[Upload, Future[int]] = {}
         with ThreadPoolExecutor(MAX_CONCURRENT_UPLOADS, "shards") as pool:
             while True:  # ranks finish their snapshots at different times, so later ones join the running upload
@@ -389,7 +402,9 @@ class Uploader:
 
     def _upload(self, upload: Upload, context: UploadContext) -> int:
         """Upload one piece of a checkpoint. Returns its size in bytes, or 0 if it was skipped."""
-        checkpoint, started_at, size_bytes = upload.checkpoint, self._clock(), 0
+        checkpoint = upload.checkpoint
+        started_at = self._clock()
+        size_bytes = 0
 
         def put_shard(shard: ShardObject | None) -> None:
             nonlocal size_bytes
@@ -425,7 +440,8 @@ class Uploader:
         Committing a newer one first would supersede it, although it may have the best evaluation loss.
         """
         with self._lock:
-            context, waiting = self._context, sorted(self._uncommitted)
+            context = self._context
+            waiting = sorted(self._uncommitted)
         corruption: DamagedCheckpointError | None = None
         for checkpoint in waiting:
             try:
@@ -458,11 +474,13 @@ class Uploader:
     def _has_commit_timed_out(self, checkpoint: CheckpointId, missing: int) -> bool:
         """Each shard or chunk that arrives restarts the timeout. Other pods may have many more files than slot 0."""
         with self._lock:
-            pending, committed = self._uncommitted.get(checkpoint), self._committed
+            pending = self._uncommitted.get(checkpoint)
+            committed = self._committed
         if pending is None:
             return False
         if missing < pending.missing:
-            pending.since, pending.chunks = self._clock(), 0
+            pending.since = self._clock()
+            pending.chunks = 0
         pending.missing = missing
         timeout_seconds = max(SHARD_TIMEOUT_SECONDS, SHARD_TIMEOUT_FACTOR * self._slowest_shard_seconds)
         is_late = self._failing_since is None and self._clock() - pending.since > timeout_seconds
@@ -472,7 +490,8 @@ class Uploader:
         chunks = self._repository.count_chunks(checkpoint)
         if chunks <= pending.chunks:
             return True
-        pending.since, pending.chunks = self._clock(), chunks
+        pending.since = self._clock()
+        pending.chunks = chunks
         return False
 
     def _record_commit(self, checkpoint: CheckpointId) -> None:
@@ -513,7 +532,8 @@ class Uploader:
 
     def _begin_due_retention(self) -> bool:
         """Apply retention without a commit. The store may be full for another pod, or the policy may have changed."""
-        context, (short_seconds, long_seconds) = self._context, RETENTION_SECONDS
+        context = self._context
+        (short_seconds, long_seconds) = RETENTION_SECONDS
         with self._lock:
             is_waiting = any(self._clock() - pending.since > short_seconds for pending in self._uncommitted.values())
         has_committed = self._committed is not None and self._committed.attempt == context.attempt
@@ -548,7 +568,9 @@ class Uploader:
         self, context: UploadContext, *, has_committed: bool = False, needs_space: bool = False
     ) -> Iterator[CheckpointId]:
         """Delete one checkpoint per iteration. An error is only logged, because it does not affect uploads."""
-        self._retention_at, self._applied_policy, self._seen_orders = self._clock(), None, self._context.keep.pins
+        self._retention_at = self._clock()
+        self._applied_policy = None
+        self._seen_orders = self._context.keep.pins
         try:
             yield from self._delete_unneeded(context, has_committed, needs_space)
         except StoreError as error:
@@ -560,7 +582,8 @@ class Uploader:
         self, context: UploadContext, has_committed: bool, needs_space: bool
     ) -> Iterator[CheckpointId]:
         """Pin, list the run, and delete what the policy does not retain. Each deletion needs a fresh permission."""
-        keep, now = self._context.keep, datetime.now(UTC)
+        keep = self._context.keep
+        now = datetime.now(UTC)
 
         def is_confirmed() -> bool:
             current = self._context

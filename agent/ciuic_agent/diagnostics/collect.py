@@ -122,7 +122,8 @@ def _inspect_rank(root_pid: int, target: RankInfo, rank_count: int) -> tuple[Sta
     reporting_pid = target.progress.get("pid", target.worker_pid)  # initially the agent's PID for the built-in trainer
     descendant_pids = list_descendants(root_pid)
     pid = skip_parent(reporting_pid if reporting_pid in descendant_pids else root_pid)
-    started_at, initial_cpu_seconds = time.monotonic(), _read_cpu_seconds(pid)
+    started_at = time.monotonic()
+    initial_cpu_seconds = _read_cpu_seconds(pid)
     flight_recorder.request_dump(target.collectives_file)
     before, _ = read_stacks(pid)
     second_sample_at = time.monotonic() + SAMPLE_INTERVAL_SECONDS
@@ -305,7 +306,8 @@ def read_dump(file: Path) -> tuple[tuple[Collective, ...], tuple[Transfer, ...]]
         return (), ()
     entries = [entry for record in records for entry in record.entries]
     members = {name: ranks for record in records for name, ranks in record.members.items()}
-    collectives, follows_transfer = [], False
+    collectives = []
+    follows_transfer = False
     for entry in entries:
         # The entry that closes a batch of transfers is not marked as one, and repeats the number of the previous
         # collective.
@@ -325,13 +327,15 @@ def _find_unfinished_transfers(entries: Sequence[_Entry], members: dict[str, lis
     unfinished: list[Transfer] = []
     batched: dict[str, list[Transfer]] = {}
     for entry in entries:
-        group, operation = entry.process_group[0], entry.profiling_name.rpartition(":")[2]
+        group = entry.process_group[0]
+        operation = entry.profiling_name.rpartition(":")[2]
         if operation == "coalesced":
             batch = batched.pop(group, [])
             if not entry.retired:
                 unfinished += batch
         elif entry.is_p2p and not entry.retired and (match := _TRANSFER.match(operation)):
-            ranks, peer = members.get(group, []), None
+            ranks = members.get(group, [])
+            peer = None
             if match[2] and int(match[2]) < len(ranks):
                 peer = ranks[int(match[2])]
             batched.setdefault(group, []).append(Transfer(is_send=match[1] == "send", peer=peer))

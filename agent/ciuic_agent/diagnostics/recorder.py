@@ -105,13 +105,15 @@ class DiagnosticsRecorder:
         task.add_done_callback(self._tasks.discard)
 
     async def _record(self, summary: Diagnostics, slot: int, collector: Collector) -> None:
-        attempt, number = summary.attempt, summary.request_id
+        attempt = summary.attempt
+        number = summary.request_id
         loop = asyncio.get_running_loop()
         try:
             stacks, details = await loop.run_in_executor(self.threads, collector)
         except Exception as error:
             logger.exception("collecting diagnostics failed with an unexpected error")
-            stacks, details = (), {"error": repr(error)}
+            stacks = ()
+            details = {"error": repr(error)}
         self._publish(replace(summary, stacks=stacks))
         if self.store is None:
             return

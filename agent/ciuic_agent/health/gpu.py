@@ -21,7 +21,8 @@ DRIVER_TIMEOUT_SECONDS = 10.0
 XID_RETENTION_SECONDS = 1800.0
 """An XID error is no longer reported after this time, because it is unlikely to explain a later failure."""
 MAX_SAMPLE_AGE_SECONDS = 3 * POLL_SECONDS
-IDLE_PERCENT, BUSY_PERCENT = 2, 90
+IDLE_PERCENT = 2
+BUSY_PERCENT = 90
 Result = TypeVar("Result")
 
 
@@ -91,7 +92,8 @@ class GpuMonitor:
         self._errors = {}
         self._faults = self._list_faults(self._states)  # ranks may start before the next poll
         if self._idle_since == math.inf:
-            self._idle_since, self.idle_usage = time.monotonic(), ()
+            self._idle_since = time.monotonic()
+            self.idle_usage = ()
             self._idle_sampler.take_result()
             self._idle_sampler.start(self._sample_idle_usage)
 
@@ -143,7 +145,8 @@ class GpuMonitor:
         self._errors.setdefault(event.gpu, {})[event.number] = time.monotonic()
 
     def _update_usage(self, states: tuple[GpuState, ...]) -> None:
-        now, previous = time.monotonic(), dict(enumerate(self.usage))
+        now = time.monotonic()
+        previous = dict(enumerate(self.usage))
         self._usage = tuple(
             track_activity(previous.get(gpu, GpuUsage()), state.usage, now - self._sampled_at)
             for gpu, state in enumerate(states)

@@ -100,7 +100,8 @@ def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume]) -> Iterator
             message = f"has {free} left in {volume.path}; {remedy}"
             yield Headroom(resource=volume.path, free_fraction=free_fraction, message=message)
         if volume.total_inodes and 0 <= volume.free_inodes < SUFFICIENT_INODES:  # Ceph reports -1
-            location, threshold = f"in {volume.path}", MIN_FREE_FRACTION
+            location = f"in {volume.path}"
+            threshold = MIN_FREE_FRACTION
             if volume.is_node_disk:
                 location = "on its node's disk, and the kubelet evicts pods below 5% free inodes"
                 threshold = MIN_NODE_FREE_FRACTION
@@ -122,7 +123,8 @@ def list_volumes(mounts: str, memory_dir: Path) -> Iterator[Volume]:
             continue
         with suppress(OSError):  # the volume may have been unmounted
             with watch_volume(path):
-                status, usage = Path(path).stat(), os.statvfs(path)
+                status = Path(path).stat()
+                usage = os.statvfs(path)
             is_node_disk = kind == "overlay" or status.st_dev == node_device
             device = node_device if is_node_disk else status.st_dev
             if device not in seen and usage.f_blocks and S_ISDIR(status.st_mode):

@@ -60,8 +60,11 @@ class PodGroup:
     def begin_attempt(self, attempt: int, slot: int) -> None:
         """Stop answering for earlier attempts."""
         if attempt != self._attempt:
-            self._functions, self._rounds, self.has_failed = {}, {}, False
-            self._attempt, self._slot = attempt, slot
+            self._functions = {}
+            self._rounds = {}
+            self.has_failed = False
+            self._attempt = attempt
+            self._slot = slot
             self.register(GATHER, self._contribute, _Contribution)
 
     def register(self, name: str, function: Callable[[Argument], object], kind: type[Argument]) -> None:
@@ -82,7 +85,8 @@ class PodGroup:
         timeout_seconds: float = transfer.TIMEOUT_SECONDS,
     ) -> Value | None:
         """Return the result of a function in another pod, or None if that is unreachable or not in this attempt."""
-        listener, body = self.listeners.get(slot), msgspec.json.encode(argument)
+        listener = self.listeners.get(slot)
+        body = msgspec.json.encode(argument)
         known, connection = self._connections.pop(slot, (None, None))
         if connection is not None and (known != listener or connection.sock is None):
             connection.close()

@@ -56,7 +56,8 @@ class HandoffReceiver:
                 await run_in_thread(self._thread, functools.partial(self._layout.delete_other_tiers, directive.slot))
                 self.slot = None
             elif handoff is not None and handoff.checkpoint not in self.received:
-                self.slot, self._attempt = handoff.slot, directive.attempt
+                self.slot = handoff.slot
+                self._attempt = directive.attempt
                 self._on_change()
                 await self._copy(handoff, directive.token)
             else:
@@ -79,7 +80,8 @@ class HandoffReceiver:
             # Another copy has ended the drain. This pod would have to fetch the same bytes again after its promotion.
             return not self._is_obsolete(directive) and not directive.run and not directive.finish
 
-        checkpoint, tiers = handoff.checkpoint, self._layout.get_tiers(handoff.slot)
+        checkpoint = handoff.checkpoint
+        tiers = self._layout.get_tiers(handoff.slot)
         fetch = functools.partial(copy_parts, tiers, handoff.source, token, checkpoint, is_needed)
         error = await run_in_thread(self._thread, fetch)
         if error is None:

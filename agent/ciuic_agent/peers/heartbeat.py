@@ -45,7 +45,8 @@ class Identity:
 def create_identity() -> Identity:
     """Generate a key and a self-signed certificate. The files that `ssl` needs to load them are deleted immediately."""
     with tempfile.TemporaryDirectory() as directory:
-        key, certificate = Path(directory) / "key.pem", Path(directory) / "certificate.pem"
+        key = Path(directory) / "key.pem"
+        certificate = Path(directory) / "certificate.pem"
         subprocess.run([*OPENSSL_COMMAND, "-keyout", key, "-out", certificate], check=True, capture_output=True)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -105,7 +106,8 @@ class PeerMonitor:
 
     async def stop(self) -> None:
         self.set_peers(())
-        session, self._session = self._session, None  # A directive that arrives from now on starts no heartbeats.
+        session = self._session
+        self._session = None  # A directive that arrives from now on starts no heartbeats.
         if session is not None:
             await session.close()
         await self._shards.stop(STOP_SECONDS)

@@ -35,13 +35,15 @@ class MissingFiles:
         self._is_only_in_first_pod = False
 
     def begin_attempt(self) -> None:
-        self._cause, self._is_only_in_first_pod = "", False
+        self._cause = ""
+        self._is_only_in_first_pod = False
 
     async def investigate(self, failure: AgentFailure | None) -> None:
         """Look for the file that a failure names, once for each failure."""
         if failure is None or failure.signature or failure.cause == self._cause:
             return
-        self._cause, self._is_only_in_first_pod = failure.cause, False
+        self._cause = failure.cause
+        self._is_only_in_first_pod = False
         if (match := _MISSING_PATH.match(failure.cause)) is None:
             return
         path = str(self._working_directory / (match[1] or match[2]))

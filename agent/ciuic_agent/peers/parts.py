@@ -29,7 +29,8 @@ from ciuic_store.volume_watch import watch_volume
 
 CONNECTIONS = count_copy_threads()
 _POOL = TransferPool(CONNECTIONS)
-LARGE_REQUEST_BYTES, MIN_PARTS_FOR_LARGE_REQUESTS = 3 * BLOCK_BYTES, 128
+LARGE_REQUEST_BYTES = 3 * BLOCK_BYTES
+MIN_PARTS_FOR_LARGE_REQUESTS = 128
 """Each request holds the GIL for a while. glibc reuses freed buffers only if they are smaller than 32 MiB."""
 INDEX_PREFIX_BYTES = 64 * 1024
 """Most indexes fit into one request of this size."""
@@ -106,7 +107,8 @@ class PartReader:
             raise DamagedCheckpointError(str(error)) from error
 
     def _read(self, number: int, part: range) -> bytes:
-        holder, prefix = self._holders[number], self._index_prefixes.pop(number, b"")
+        holder = self._holders[number]
+        prefix = self._index_prefixes.pop(number, b"")
         if part.stop <= len(prefix):
             return prefix[part.start : part.stop]
         if holder is None or isinstance(holder, Listener):
@@ -118,7 +120,8 @@ class PartReader:
 
     def _request(self, listener: Listener | None, number: int, parts: Sequence[range | None]) -> list[bytes]:
         """Ask a pod for byte ranges, or with None for the summary, over one connection."""
-        deadline, bodies = time.monotonic() + self._retry_seconds, list[bytes]()
+        deadline = time.monotonic() + self._retry_seconds
+        bodies = list[bytes]()
         connection = self._take_idle(listener)
         while len(bodies) < len(parts):
             if not self._is_needed():

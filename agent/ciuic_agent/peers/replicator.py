@@ -48,7 +48,8 @@ class Replicator:
         group: PodGroup | None = None,
     ) -> None:
         """It begins no copy while `is_paused` returns True, and announces its snapshots only while `may_offer` does."""
-        self._find_saved, self._group = find_saved, group or PodGroup()
+        self._find_saved = find_saved
+        self._group = group or PodGroup()
         self._is_paused = is_paused
         self._may_offer = may_offer
         self._enabled = config.memory_peers > 0

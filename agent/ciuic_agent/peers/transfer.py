@@ -101,7 +101,8 @@ def post(connection: HTTPSConnection, token: str, name: str, body: bytes, timeou
 def _create_unverified_context() -> ssl.SSLContext:
     """Return a TLS context without CA verification. The caller must check the certificate's fingerprint."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context
 
 

@@ -28,7 +28,8 @@ UPDATE_ADVICE = "apply the job again with"
 """Network and memory settings are immutable, so correcting one means recreating the job."""
 _VIRTUAL_KINDS = ("veth", "bridge", "tun", "vxlan", "netkit")
 """These devices report a link speed that says nothing about their throughput."""
-_IFF_RUNNING, _SCOPE_LINK = 0x40, 253
+_IFF_RUNNING = 0x40
+_SCOPE_LINK = 253
 
 
 def check_network(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
@@ -96,7 +97,8 @@ def resolve_interfaces(config: AgentConfig, environ: Mapping[str, str], availabl
     if config.interface == AUTO:
         variables = build_interface_variables(interface_env, [usable[0].name], "no other interface was selected")
         return Preflight(findings=findings, variables=variables, interfaces=tuple(matched[:MAX_INTERFACES]))
-    names, reason = [entry.name for entry in usable], f"network.interface is {config.interface}"
+    names = [entry.name for entry in usable]
+    reason = f"network.interface is {config.interface}"
     return Preflight(
         findings=findings,
         variables=build_interface_variables(interface_env, names, reason),
@@ -172,7 +174,8 @@ def start_probe_server(boot: str) -> int:
 def _serve(boot: bytes, connection: socket.socket, trust: Callable[[], bool]) -> None:
     connection.settimeout(TIMEOUT_SECONDS)
     if connection.recv(len(boot)) == boot and trust():
-        chunk, deadline = bytes(CHUNK_BYTES), time.monotonic() + TIMEOUT_SECONDS
+        chunk = bytes(CHUNK_BYTES)
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while time.monotonic() < deadline:
             connection.sendall(chunk)
 
@@ -195,7 +198,9 @@ def _receive_stream(target: ProbeTarget) -> float:
         connection.sendall(target.boot.encode())
         if connection.recv(1) != b"\0":
             return 0.0
-        buffer, total_bytes, started_at = bytearray(CHUNK_BYTES), 1, time.monotonic()
+        buffer = bytearray(CHUNK_BYTES)
+        total_bytes = 1
+        started_at = time.monotonic()
         while time.monotonic() - started_at < STREAM_SECONDS and (count := connection.recv_into(buffer)):
             total_bytes += count
         return total_bytes * 8 / 1e6 / (time.monotonic() - started_at)

@@ -136,7 +136,8 @@ def _read_package_versions(path: list[str]) -> dict[str, str]:
 
 def _check_driver(cuda: str, driver_cuda: int, severity: Severity) -> tuple[PreflightProblem, ...]:
     """Compare major versions only, because a driver also runs newer minor versions of CUDA."""
-    needed, supported = int(cuda.partition(".")[0] or 0), driver_cuda // 1000
+    needed = int(cuda.partition(".")[0] or 0)
+    supported = driver_cuda // 1000
     if not supported or supported >= needed:
         return ()
     upgrade = "upgrade the driver"

@@ -59,7 +59,8 @@ class _Uploaded:
     def __init__(self, config: AgentConfig, dataset: Dataset) -> None:
         assert config.store is not None
         self.store = open_store(_limit_concurrency(config.store, PART_BYTES))
-        self._prefix, self._digest = config.datasets_prefix, dataset.source
+        self._prefix = config.datasets_prefix
+        self._digest = dataset.source
 
     def read_manifest(self) -> Manifest:
         key = get_manifest_key(self._prefix, self._digest)
@@ -87,7 +88,8 @@ class _InBucket:
 
     def __init__(self, config: AgentConfig, dataset: Dataset) -> None:
         assert config.store is not None
-        self._run, self._uri = config.store, dataset.source
+        self._run = config.store
+        self._uri = dataset.source
         bucket, _, self._key = dataset.source.removeprefix("s3://").partition("/")
         self._bucket = replace(config.store, bucket=bucket, directory=None)
         self.store = S3Store(self._bucket, FIELD)
@@ -147,19 +149,23 @@ def fetch_datasets(config: AgentConfig, announce: Callable[[str, str | None], No
     """
     for dataset in config.datasets:
         if dataset.source.startswith("s3://"):
-            subject, remedy_if_missing = f"The dataset {dataset.source}", RESTORE_OBJECT
+            subject = f"The dataset {dataset.source}"
+            remedy_if_missing = RESTORE_OBJECT
             open_source: type[_Uploaded | _InBucket] = _InBucket
         else:
-            subject, remedy_if_missing = f"The dataset for {dataset.path}", UPLOAD_AGAIN
+            subject = f"The dataset for {dataset.path}"
+            remedy_if_missing = UPLOAD_AGAIN
             open_source = _Uploaded
         try:
             if _read_progress(config, dataset) != COMPLETE:
                 _download(config, dataset, open_source(config, dataset), announce)
             continue
         except PreparationError as error:
-            cause, remedy = error.cause, error.remedy
+            cause = error.cause
+            remedy = error.remedy
         except (ObjectNotFoundError, msgspec.DecodeError) as error:
-            cause, remedy = f"{subject} is incomplete: {error}.", remedy_if_missing
+            cause = f"{subject} is incomplete: {error}."
+            remedy = remedy_if_missing
         except StoreError as error:
             cause = f"{subject} cannot be read: {error}."
             if not isinstance(error, StoreRejectedError):
@@ -174,12 +180,15 @@ def fetch_datasets(config: AgentConfig, announce: Callable[[str, str | None], No
 def _download(
     config: AgentConfig, dataset: Dataset, source: _Uploaded | _InBucket, announce: Callable[[str, str | None], None]
 ) -> None:
-    activity, record = f"Downloading the dataset for {dataset.path}", _get_record(config, dataset)
+    activity = f"Downloading the dataset for {dataset.path}"
+    record = _get_record(config, dataset)
     announce(activity, None)
     manifest = source.read_manifest()
     done_chunks = int(_read_progress(config, dataset) or 0)
-    done_bytes, total_bytes = sum(chunk.size_bytes for chunk in manifest.chunks[:done_chunks]), manifest.size_bytes
-    directory, files = Path(dataset.path), manifest.files
+    done_bytes = sum(chunk.size_bytes for chunk in manifest.chunks[:done_chunks])
+    total_bytes = manifest.size_bytes
+    directory = Path(dataset.path)
+    files = manifest.files
     if manifest.is_file and not dataset.path.endswith("/"):
         directory, files = directory.parent, [File(directory.name, total_bytes)]
     for file in files:
@@ -190,7 +199,8 @@ def _download(
     directory.mkdir(parents=True, exist_ok=True)
     _check_space(config, directory, total_bytes, done_bytes)
 
-    chunks, announced_at = manifest.chunks[done_chunks:], time.monotonic()
+    chunks = manifest.chunks[done_chunks:]
+    announced_at = time.monotonic()
     parts = [(source.get_key(chunk), range(chunk.offset, chunk.offset + chunk.size_bytes)) for chunk in chunks]
     writer = _FileWriter(directory, files, done_bytes)
     with closing(source.store.read_ranges(parts, lambda: True)) as contents:
@@ -284,7 +294,8 @@ class _FileWriter:
                 raise PreparationError("The dataset has more data than its files.", UPLOAD_AGAIN)
             piece = rest[: self._file.size_bytes - self._offset]
             self._write_piece(self._file, self._offset, piece)
-            self._offset, rest = self._offset + len(piece), rest[len(piece) :]
+            self._offset = self._offset + len(piece)
+            rest = rest[len(piece) :]
 
     def finish(self) -> None:
         """Create the empty files at the end."""

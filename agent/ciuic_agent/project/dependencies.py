@@ -29,9 +29,12 @@ def list_dependencies(project: PythonProject, built: metadata.Distribution | Non
 
     `built` is the project, if it is a package.
     """
-    own_name, common, extras = project.get("project", "name"), project.get("project", "dependencies"), project.extras
+    own_name = project.get("project", "name")
+    common = project.get("project", "dependencies")
+    extras = project.extras
     if built is not None:  # Only its metadata has the dependencies that setup.py computes.
-        own_name, common = built.name, []
+        own_name = built.name
+        common = []
         extras = {normalize_name(name): [] for name in built.metadata.get_all("Provides-Extra") or ()}
         for line in built.requires or ():
             if marker := _EXTRA_MARKER.search(line):
@@ -100,7 +103,8 @@ def _find_package(name: str, path: Sequence[str]) -> metadata.Distribution | Non
 
 def _collect_needed_packages(lines: Sequence[str], path: Sequence[str]) -> set[str]:
     """Return the installed packages that some requirements need, directly or through other packages."""
-    pending, visited = list(lines), set()
+    pending = list(lines)
+    visited = set()
     for line in pending:
         name, extras = parse_requirement(line)
         for extra in ("", *extras):

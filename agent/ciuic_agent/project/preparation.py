@@ -91,7 +91,9 @@ class Project:
 
         `has_run` says whether an earlier attempt has started its ranks, so that a fault of this pod is not permanent.
         """
-        waiting_since, polls, failures = time.monotonic(), 0, 0
+        waiting_since = time.monotonic()
+        polls = 0
+        failures = 0
         while True:
             outcome = await run_in_thread(self._thread, partial(self._prepare_once, has_run=has_run))
             if not isinstance(outcome, Exception):

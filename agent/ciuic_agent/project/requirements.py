@@ -201,7 +201,8 @@ class Installer:
     def _install_recorded(self, image: Image, protected: Mapping[str, str], recorded: str) -> None:
         lines = [line for line in recorded.splitlines() if line and not line.startswith("#")]
         # A commit cannot be a constraint, because pip takes it for a conflict with the branch that was requested.
-        versions, commits = [line for line in lines if " @ " not in line], [line for line in lines if " @ " in line]
+        versions = [line for line in lines if " @ " not in line]
+        commits = [line for line in lines if " @ " in line]
         try:
             self._install_requested(image, protected, versions)
             installed = self._freeze(image).splitlines()
@@ -238,7 +239,8 @@ class Installer:
     # --- Python projects ---
 
     def _install_project(self, image: Image, protected: Mapping[str, str], versions: Sequence[str]) -> None:
-        directory, site_dir = (self._root / self._name).parent, self._get_site_dir(image)
+        directory = (self._root / self._name).parent
+        site_dir = self._get_site_dir(image)
         try:
             project = PythonProject.read(directory)
         except ValueError as error:
@@ -246,7 +248,8 @@ class Installer:
         if (directory / LOCK_FILE).is_file():
             pinned, lines = self._install_locked(project, site_dir, protected)
         else:
-            pinned, built = [], None
+            pinned = []
+            built = None
             if project.is_package:
                 self._install_local(["--editable", str(directory)])
                 built = next(iter(metadata.distributions(path=[str(site_dir)])))
@@ -277,7 +280,8 @@ class Installer:
         self, project: PythonProject, site_dir: Path, protected: Mapping[str, str]
     ) -> tuple[list[str], list[str]]:
         """Install the versions in the lock. Return them, and the requirements that pip must still fit to PyTorch."""
-        pinned, unresolved = [], []
+        pinned = []
+        unresolved = []
         for line in self._export_lock(project, keeps_torch=bool(protected)):
             name = parse_requirement(line)[0]
             if name in TORCH_BUILDS or name in protected:
@@ -464,7 +468,8 @@ def list_torch_packages(path: list[str]) -> dict[str, str]:
 
 
 def _describe_package(package: metadata.Distribution) -> str:
-    name, text = normalize_name(package.name or ""), package.read_text("direct_url.json")
+    name = normalize_name(package.name or "")
+    text = package.read_text("direct_url.json")
     if text is None:
         return f"{name}=={package.version}"
     origin = msgspec.json.decode(text, type=_DirectUrl)

@@ -198,7 +198,8 @@ def _is_binary(path: Path) -> bool:
 
 
 def _has_same_content(original: Path, other: Path) -> bool:
-    expected, found = read_version(original), read_version(other)
+    expected = read_version(original)
+    found = read_version(other)
     if expected is None or found is None or (expected.mode, expected.size_bytes) != (found.mode, found.size_bytes):
         return False
     return _hash_file(original) == _hash_file(other)

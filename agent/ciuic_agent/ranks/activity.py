@@ -20,7 +20,10 @@ from ciuic.system import procfs
 from ciuic_agent.threads import BackgroundCall
 from ciuic_api.wire.messages import RankState
 
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, _INET_DIAG_INFO = 4, 20, 0x301, 2
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_DUMP_REQUEST = 0x301
+_INET_DIAG_INFO = 2
 _CONNECTED_STATES = sum(1 << state for state in (1, 4, 5, 8))
 """These are ESTABLISHED and the half-closed states FIN_WAIT1, FIN_WAIT2 and CLOSE_WAIT."""
 _REQUEST = struct.Struct("=IHH8xBBBxI48x")  # nlmsghdr and inet_diag_req_v2
@@ -146,7 +149,8 @@ class ActivityTracker:
     def update(self, state: RankState, pid: int, counters: Activity, last_output_at: float, now: float) -> RankState:
         """Return the state of a running rank with its idle times measured from its last activity."""
         if counters != self._counters:
-            self._counters, self._active_at = counters, now
+            self._counters = counters
+            self._active_at = now
         if max(state.stalled_seconds, state.no_output_seconds) < SAMPLE_INTERVAL_SECONDS:
             self._sample = None  # Scanning /proc is unnecessary while the rank makes progress.
             self.sampler.take_result()
@@ -175,12 +179,14 @@ class ActivityTracker:
             bytes_per_second = sample.count_bytes_since(self._sample) / (sampled_at - self._sampled_at)
             if bytes_per_second >= MIN_IO_BYTES_PER_SECOND:
                 self._active_at = now
-        self._sample, self._sampled_at = sample, sampled_at
+        self._sample = sample
+        self._sampled_at = sampled_at
 
 
 def sample_processes(members: Sequence[int]) -> ProcessSample:
     """Read processes from /proc. Those that have exited or cannot be read are left out."""
-    io_bytes, stopped = 0, False
+    io_bytes = 0
+    stopped = False
     for member in members:
         counters = procfs.read_fields(member, "io")
         io_bytes += sum(int(counters.get(name, 0)) for name in IO_COUNTERS)

@@ -39,11 +39,14 @@ BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 
 def find_default_directories(environ: Mapping[str, str]) -> dict[str, Path]:
     """Return the directory in which each library keeps its cache unless the user chooses another one."""
-    user, home = f"uid_{os.getuid()}", "/"
+    user = f"uid_{os.getuid()}"
+    home = "/"
     with suppress(KeyError):
         account = pwd.getpwuid(os.getuid())
-        user, home = account.pw_name, account.pw_dir
-    user, home = environ.get("LOGNAME") or environ.get("USER") or user, environ.get("HOME") or home
+        user = account.pw_name
+        home = account.pw_dir
+    user = environ.get("LOGNAME") or environ.get("USER") or user
+    home = environ.get("HOME") or home
     from_operator = dict(environ.items() & READ_ONLY_ROOT_VARIABLES.items())
     hugging_face = Path(from_operator.get("XDG_CACHE_HOME") or Path(home, ".cache"), "huggingface")
     return {

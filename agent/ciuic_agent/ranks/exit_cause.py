@@ -33,8 +33,10 @@ WANDB_PREFIX = "wandb: "
 """Lines with this prefix are ignored, because the long summary that wandb prints at exit would hide the error."""
 LINE_CHARACTERS = 400
 MESSAGE_CHARACTERS = 1000
-EXCEPTION_EXIT_CODE, USAGE_EXIT_CODE = 1, 2
-NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE = 127, 126
+EXCEPTION_EXIT_CODE = 1
+USAGE_EXIT_CODE = 2
+NOT_FOUND_EXIT_CODE = 127
+NOT_STARTED_EXIT_CODE = 126
 """The shell's conventional exit codes for a command that is not found or cannot be executed."""
 
 _ERROR = re.compile(r"^\s*[\w.]*(Error|Exception|Interrupt|Exit|BdbQuit)\b")
@@ -108,7 +110,8 @@ def describe_failure(
         known = KnownError(signatures.OUT_OF_MEMORY if oom_kill.at_limit else signatures.NODE_OUT_OF_MEMORY)
         if not was_killed:  # The victim is usually a child process, such as a data loader worker.
             cause = "; ".join(filter(None, (cause, f"a process of this pod was killed: {oom_kill.message}")))
-        whole, root = cause, ""
+        whole = cause
+        root = ""
     elif exit_code == PEER_FAILED_EXIT_CODE:
         known = KnownError(signatures.PEER_FAILED)
     else:
@@ -250,9 +253,11 @@ def _read_message(
     def join(message: Sequence[str], max_characters: int) -> str:
         return shorten(join_message(list(filter(_is_relevant, map(_clean_line, message)))), max_characters)
 
-    message, root = [error], []
+    message = [error]
+    root = []
     if recorded is not None and recorded.message:
-        message, root = recorded.message.splitlines(), recorded.root.splitlines()
+        message = recorded.message.splitlines()
+        root = recorded.root.splitlines()
     elif (index := _find_last_index(lines, error)) is not None and _ERROR.match(error):
         message = read_from(index)
         found = _find_traceback(lines, index)
@@ -337,10 +342,12 @@ recovered."""
 OCCUPIED_FRACTION = 0.25
 """A GPU is occupied if this much of its memory is in use without ranks. The driver itself reserves a few percent."""
 ANNOUNCEMENT_SECONDS = 60
-MEGATRON_RERUN_CODE, MEGATRON_INVALID_RESULT_CODE = 16, 17
+MEGATRON_RERUN_CODE = 16
+MEGATRON_INVALID_RESULT_CODE = 17
 
 _NCCL_ERROR = re.compile(r"NCCL|nccl|collective operation timeout|watchdog detected")
-_NCCL_WARNING, _CUDA_WARNING = "NCCL WARN ", "CUDA initialization: "
+_NCCL_WARNING = "NCCL WARN "
+_CUDA_WARNING = "CUDA initialization: "
 _PEER = re.compile(
     r"(?:peer|[Cc]onnect to) \[?(?:::ffff:)?([0-9a-f.:]{3,45}?)(?:%[\w.-]+)?(?:\]|<\d+>| with)"
     r"|remote GID (?:::ffff:)?([0-9a-f.:]{3,45})"

@@ -144,9 +144,11 @@ class RankGroup:
         if self.parents is not None:
             self.parents.begin_attempt()
         self.processes = RankProcesses(survivors=self._survivors)
-        self._readers, self._activity = {}, {}
+        self._readers = {}
+        self._activity = {}
         self._discovery = self.launch = self.ray = None
-        self.warnings, self.rollback = {}, None
+        self.warnings = {}
+        self.rollback = None
         self.transport = TransportDetector(_uses_rdma_device)
         self._losses = LossTracker(time.monotonic, self._read_step)
         self.log.begin_attempt()
@@ -398,7 +400,8 @@ class RankGroup:
         """Give a single pod one rank for each worker that its command has started. The workers wait for that."""
         if self._resizable is None or not isinstance(self.processes, LauncherProcesses):
             return
-        (directive, specs), self._resizable = self._resizable, None
+        (directive, specs) = self._resizable
+        self._resizable = None
         if count == len(specs) or not 0 < count <= MAX_RANKS or not self.processes.count_alive():
             return
         if self.parents is not None:
@@ -414,14 +417,18 @@ class RankGroup:
 
     def _detect_ray(self) -> None:
         """Let Ray take the ranks over once it has a node in this pod, and take them back if real ranks start."""
-        processes, directory = self.processes, self._attempt_dir
+        processes = self.processes
+        directory = self._attempt_dir
         if not processes.count_alive():
             return
         if isinstance(processes, LauncherProcesses) and ray_cluster.has_ray_node(directory):
             self.processes = self.ray = RayCluster(processes, directory, 0 in processes.members, self._wake)
-            self._readers, self.launch = dict.fromkeys(self._own_readers, self.ray.progress), None
+            self._readers = dict.fromkeys(self._own_readers, self.ray.progress)
+            self.launch = None
         elif isinstance(processes, RayCluster) and not ray_cluster.has_ray_node(directory):
-            self.processes, self.ray, self._readers = processes.launched, None, self._own_readers
+            self.processes = processes.launched
+            self.ray = None
+            self._readers = self._own_readers
 
     def is_hook_missing(self) -> bool:
         return self._discovery is not None and self._discovery.is_hook_missing
@@ -461,7 +468,8 @@ class RankGroup:
         return {first_rank + index: worker for index, worker in registered.items() if procfs.is_running(worker.pid)}
 
     def _observe_script(self, state: RankState, worker: ProcessRecord | None, now: float) -> RankState:
-        rank, reader = self.processes.members[state.rank], self._readers[state.rank]
+        rank = self.processes.members[state.rank]
+        reader = self._readers[state.rank]
         state = add_step_origin(state, reader.read())
         # Until a worker starts, the pod's command does the work, such as downloading a model.
         pid = rank.running_pid or (rank.launcher or rank).running_pid

@@ -70,7 +70,9 @@ class ProgramExits:
         records = processes.read_records(self._directory)
         self._trainers.update(record.trains_for for record in records)
         holders = {record.pid for record in processes.select_rank_holders(records).values()}
-        newly_ended, seen, self._ended = [], self._ended, set()
+        newly_ended = []
+        seen = self._ended
+        self._ended = set()
         for record in records:
             ended = found.get(record.pid)
             if ended is None:
@@ -97,7 +99,8 @@ class ProgramExits:
 
     def find_error(self, local_rank: int, exit_code: int) -> FatalError | None:
         """Return the exception behind a command's exit code, which may be empty, or None if no program has a record."""
-        failure, last = self._failures.get(local_rank), self._last_exits.get(local_rank)
+        failure = self._failures.get(local_rank)
+        last = self._last_exits.get(local_rank)
         if failure is not None and failure.program.role is ProcessRole.WORKER:
             return failure.error
         if last is None:

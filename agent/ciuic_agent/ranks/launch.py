@@ -152,7 +152,8 @@ class Launcher:
             try:
                 claim_directory(own)
                 delete_abandoned(own.parent, time.time())
-                self._snapshot_disk_dir, self._snapshot_limit_bytes = own / "snapshots", 0
+                self._snapshot_disk_dir = own / "snapshots"
+                self._snapshot_limit_bytes = 0
             except OSError as error:
                 logger.warning("snapshots cannot use spec.cache: %s", error)
         for path in self.memory_dir.rglob("buffer-*"):
@@ -355,7 +356,8 @@ class Launcher:
 
     def _build_attempt_environ(self, directive: Directive, variables: Mapping[str, str]) -> dict[str, str]:
         """Return the environment that all ranks of an attempt share."""
-        config, directory = self._config, self.get_attempt_dir(directive.attempt)
+        config = self._config
+        directory = self.get_attempt_dir(directive.attempt)
         environ = self.build_environ() | self.checkpoint_environ | dict(variables)
         environ.setdefault(rank_env.RUN_ID, _find_link(directive).run_id or derive_run_id(config.job_uid))
         if config.training is not None and config.store is not None and STORE_KEYS_ENV in self._environ:
@@ -373,7 +375,8 @@ class Launcher:
 
     def _describe_ranks(self, directive: Directive, numbers: range) -> list[RankEnv]:
         """Return the settings of each local rank, and write the configuration of the built-in trainer."""
-        config, directory = self._config, self.get_attempt_dir(directive.attempt)
+        config = self._config
+        directory = self.get_attempt_dir(directive.attempt)
         address, _, port = directive.rendezvous.rpartition(":")
         training_file = store = None
         if config.training is not None:
@@ -456,7 +459,8 @@ class Launcher:
     def describe_standby(self, variables: Mapping[str, str], directory: Path) -> tuple[list[str], dict[str, str]]:
         """Return the command and the environment of the parent of the built-in trainer's ranks."""
         environ = {**self.build_environ(), **variables, fork_points.STANDBY_ENV: str(directory)}
-        training, modules = self._config.training or {}, []
+        training = self._config.training or {}
+        modules = []
         if training.get("precision") == "fp8":
             modules.append("torchao.float8")
         if training.get("lora") is not None:
@@ -482,7 +486,8 @@ class Launcher:
         for name, (value, reason) in defaults.items():
             is_overridden = name in self._environ
             if is_overridden:
-                value, reason = self._environ[name], "set by the pod or the image"
+                value = self._environ[name]
+                reason = "set by the pod or the image"
             variables.append(Variable(name=name, value=value, reason=reason, overridden=is_overridden))
         return tuple(variables)
 

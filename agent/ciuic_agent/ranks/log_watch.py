@@ -79,7 +79,8 @@ class LogWatcher:
         now = self._clock()
         with self._lock:
             previous = {compiled.rule: self._states[compiled.rule.name] for compiled in self._compiled_rules}
-            self._rules, self._compiled_rules = rules, compiled_rules
+            self._rules = rules
+            self._compiled_rules = compiled_rules
             self._states = {
                 entry.rule.name: previous.get(entry.rule, _MatchState(since=now)) for entry in compiled_rules
             }
@@ -97,7 +98,8 @@ class LogWatcher:
         An incomplete line can satisfy a rule that expects output. Error and stop patterns need a complete line, because
         the rest of it could change the result.
         """
-        full_line, line = line, line[:LINE_CHARACTERS]
+        full_line = line
+        line = line[:LINE_CHARACTERS]
         for compiled in self._compiled_rules:
             if not is_complete and not compiled.rule.report_absence:
                 continue
@@ -118,7 +120,8 @@ class LogWatcher:
             state = self._states.get(name)
             if state is None:
                 return False
-            is_first_match, is_first_stop = matched and state.last is None, stopped and not state.stopped
+            is_first_match = matched and state.last is None
+            is_first_stop = stopped and not state.stopped
             if is_first_match:
                 line = redact(line)
                 state = replace(

@@ -75,7 +75,10 @@ class LossTracker:
         with self._lock:
             number = self._losses[-1][1].number + 1 if self._losses else 1
             if self._rank is None or rank < self._rank:
-                self._rank, self._losses, self._logged_step, self._offset = rank, self._losses[-1:], None, 0
+                self._rank = rank
+                self._losses = self._losses[-1:]
+                self._logged_step = None
+                self._offset = 0
             if rank > self._rank or parsed == self._last:  # A progress bar is drawn again.
                 return
             self._last = value, logged_step = parsed
@@ -101,7 +104,8 @@ class LossTracker:
         if previous is not None and (step < previous or (step == previous and epochs != self._epochs)):
             completed = previous + 1 if step == 0 else previous
             self._offset = min(self._offset + completed, MAX_OFFSET)
-        self._logged_step, self._epochs = step, epochs
+        self._logged_step = step
+        self._epochs = epochs
 
     def list_losses(self) -> tuple[LoggedLoss, ...]:
         with self._lock:

@@ -71,7 +71,8 @@ class RankOutput:
                     yield piece
                 if rest:
                     on_partial_line(rest)
-                self._complete_line_bytes, self._processed_bytes = self._read_bytes - len(rest), self._read_bytes
+                self._complete_line_bytes = self._read_bytes - len(rest)
+                self._processed_bytes = self._read_bytes
             if rest:
                 yield rest
         finally:

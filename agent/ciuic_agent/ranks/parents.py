@@ -123,8 +123,10 @@ class Standby:
             self._give_up(f"it cannot be started: {error}")
             return
         process.returncode = 0  # The agent reaps all children centrally.
-        self._survivors.standby, self._deadline = process.pid, time.monotonic() + IMPORT_TIMEOUT_SECONDS
-        self._is_ready, self.obstacle = False, None  # This comes last, because the event loop may look at any time.
+        self._survivors.standby = process.pid
+        self._deadline = time.monotonic() + IMPORT_TIMEOUT_SECONDS
+        self._is_ready = False
+        self.obstacle = None  # This comes last, because the event loop may look at any time.
 
     def is_importing(self, now: float) -> bool:
         if self._is_ready or self.obstacle is not None or not self._deadline:
@@ -258,8 +260,10 @@ class CommandParents:
 
     def begin_warm_up(self, directive: Directive, now: float) -> None:
         """Count the pod as warm from now on, although it is still importing."""
-        self._warm_up_attempt, self._warm_up_deadline = directive.attempt, now + IMPORT_TIMEOUT_SECONDS
-        self.obstacle, self._survivors.is_warming_up = None, True
+        self._warm_up_attempt = directive.attempt
+        self._warm_up_deadline = now + IMPORT_TIMEOUT_SECONDS
+        self.obstacle = None
+        self._survivors.is_warming_up = True
 
     def prepare_warm_up(self, directive: Directive) -> list[RankSpec]:
         """Return the ranks whose command the caller must start and pass to `watch_warm_up`. Raises OSError."""
@@ -301,7 +305,8 @@ class CommandParents:
 
         Raises OSError if its instruction cannot be written.
         """
-        self._has_run, self._is_decided = True, not directive.may_fork
+        self._has_run = True
+        self._is_decided = not directive.may_fork
         self.obstacle = "The previous attempt ran without parents."
         self._prepare_command(directive, directive.attempt, specs)
 
@@ -414,7 +419,8 @@ class CommandParents:
         if self.obstacle is None or not self._is_decided:
             self.obstacle = cause
         self._is_decided = True
-        self._survivors.parents, self._survivors.is_warming_up = (), False
+        self._survivors.parents = ()
+        self._survivors.is_warming_up = False
 
     def poll_released(self, now: float) -> bool:
         """Kill the processes that were kept in vain, and return whether the next command may start."""
@@ -431,14 +437,17 @@ class CommandParents:
         if remaining and now < self._release_deadline:
             self._kept_pids = remaining
             return False
-        self._kept_pids, self._release_deadline = set(), None
+        self._kept_pids = set()
+        self._release_deadline = None
         return True
 
     # --- A warm start ---
 
     def prepare_warm_start(self, directive: Directive) -> None:
         """Move the files of the kept command to the new attempt's directory. Raises OSError if it cannot continue."""
-        origin, source, target = self._origin, self._attempt_dir, self._launcher.get_attempt_dir(directive.attempt)
+        origin = self._origin
+        source = self._attempt_dir
+        target = self._launcher.get_attempt_dir(directive.attempt)
         if origin is None or not self._survivors.parents:
             raise OSError(self.obstacle)
         before = origin.directive
@@ -462,7 +471,8 @@ class CommandParents:
         This runs in the thread that starts ranks. Raises OSError if a parent does not respond, or if the restore has
         changed the code.
         """
-        origin, pids = self._origin, self._survivors.parents
+        origin = self._origin
+        pids = self._survivors.parents
         assert origin is not None
         try:
             if change := self.verify():
@@ -473,5 +483,7 @@ class CommandParents:
                 request = Request(str(self._attempt_dir), variables, origin.resume_args, resume_args, not self._has_run)
                 request_worker(self._directory, local_rank, pid, request)
         finally:
-            self._survivors.parents, self._kept_pids, self._is_decided = (), set(), False
+            self._survivors.parents = ()
+            self._kept_pids = set()
+            self._is_decided = False
             self._has_run = True

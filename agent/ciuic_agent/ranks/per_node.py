@@ -42,7 +42,8 @@ from ciuic_api.wire.messages import Launch
 
 logger = logging.getLogger(__name__)
 
-MIN_SCAN_SECONDS, MAX_SCAN_SECONDS = 0.5, 10.0
+MIN_SCAN_SECONDS = 0.5
+MAX_SCAN_SECONDS = 10.0
 """The interval between scans of the pod's processes grows with the age of the attempt, within these limits."""
 
 
@@ -209,11 +210,15 @@ class LauncherProcesses(RankProcesses):
         for number in range(len(members), count):
             members[number] = RankProcess(rank=number, pid=None, launcher=self._launcher)
             self._open_output(number, members[number], on_line)
-        self.members, self.exits.ranks_per_node = members, count
+        self.members = members
+        self.exits.ranks_per_node = count
 
     def observe_attempt(self, discovery: WorkerDiscovery, exits: ProgramExits) -> None:
         """Supervise the same launcher in a new attempt."""
-        self._discovery, self.exits, self._workers, self._is_stopping = discovery, exits, {}, False
+        self._discovery = discovery
+        self.exits = exits
+        self._workers = {}
+        self._is_stopping = False
         for rank in self.members.values():
             rank.pid = None
         if self._launcher is not None:
@@ -286,14 +291,16 @@ class LauncherProcesses(RankProcesses):
         for local_rank, rank in enumerate(self.members.values()):
             if rank.reaped_code:
                 continue  # The failure stands even if the launcher restarts the worker.
-            worker, previous = found.get(local_rank), self._workers.get(rank.rank)
+            worker = found.get(local_rank)
+            previous = self._workers.get(rank.rank)
             if previous is not None:
                 self._detect_exit(rank, previous, now)
             if worker is None:
                 continue
             self._workers[rank.rank] = worker
             if not rank.reaped_code and (previous is None or previous.pid != worker.pid):
-                rank.pid, rank.terminated = worker.pid, False
+                rank.pid = worker.pid
+                rank.terminated = False
                 rank.reaped_code = rank.exit_code = rank.exited_at = None
                 self._notifier.watch(worker.pid)
                 self._detect_exit(rank, worker, now)
@@ -308,7 +315,8 @@ class LauncherProcesses(RankProcesses):
         ended = find_exit(self._discovery.attempt_dir, worker.pid, now)
         if ended is None:
             return
-        rank.pid, rank.exited_at = None, min(ended.seen_at, rank.exited_at or now)
+        rank.pid = None
+        rank.exited_at = min(ended.seen_at, rank.exited_at or now)
         # A pool ends its idle processes with SIGTERM.
         is_idle = ended.witness is Witness.KERNEL and ended.code == -signal.SIGTERM and not self._is_stopping
         is_tolerated = worker.is_tolerated and not self._is_stopping
@@ -337,7 +345,8 @@ class LauncherProcesses(RankProcesses):
 
     def _apply_launcher_exit(self, launcher: RankProcess, now: float) -> None:
         """Give the command's exit code to ranks without their own, and make sure that a failed command fails a rank."""
-        exit_code, ranks = launcher.exit_code or 0, list(self.members.values())
+        exit_code = launcher.exit_code or 0
+        ranks = list(self.members.values())
         for rank in ranks:
             if rank.pid is None and rank.reaped_code is None:
                 rank.record_exit(exit_code, rank.exited_at or now)

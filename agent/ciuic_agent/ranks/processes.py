@@ -103,14 +103,17 @@ class RankProcess:
     def reset(self) -> None:
         """Prepare for the next worker of the same command, which writes to the same pipe."""
         self.reaped_code = self.exit_code = self.exited_at = self.aborted_at = self.error = None
-        self.has_parent, self.terminated, self.started_at = False, False, time.monotonic()
+        self.has_parent = False
+        self.terminated = False
+        self.started_at = time.monotonic()
         self.lines.clear()
 
     def is_aborting(self, now: float) -> bool:
         return self.exit_code is None and self.aborted_at is not None and now - self.aborted_at >= ABORT_GRACE_SECONDS
 
     def record_exit(self, exit_code: int, now: float) -> None:
-        self.reaped_code, self.exited_at = exit_code, now
+        self.reaped_code = exit_code
+        self.exited_at = now
         self.output_bytes_at_exit = self.output.count_written_bytes() if self.output is not None else 0
 
     def is_output_read(self, now: float) -> bool:
@@ -358,7 +361,8 @@ def find_sigterm_targets(leader: int) -> list[int]:
     alive = {pid: stat for pid, stat in procfs.scan_processes().items() if stat.is_alive}
     parent_of = {pid: stat.parent for pid, stat in alive.items() if stat.group == leader}
     # Walk down from the top of the group, but only through shells.
-    programs, shells = [], []
+    programs = []
+    shells = []
     pending = [pid for pid, parent in parent_of.items() if parent not in parent_of]
     for pid in pending:
         children = [child for child, parent in parent_of.items() if parent == pid]

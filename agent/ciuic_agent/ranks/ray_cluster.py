@@ -51,7 +51,8 @@ SCAN_SECONDS = 0.5
 PROPAGATION_SECONDS = 10.0
 """A command has this long to exit after its driver has failed. `ray job submit` prints the error only after a delay."""
 MAX_PROCESSES = 1024
-MAX_DEATHS, DEATH_RETENTION_SECONDS = 16, 120.0
+MAX_DEATHS = 16
+DEATH_RETENTION_SECONDS = 120.0
 """The first deaths of a series are kept, because they explain the later ones."""
 
 _TASK_ERROR = re.compile(r"ray::(?P<name>[\w.]+?)(\.\w+)?\(\)\S* \(pid=(?P<pid>\d{1,9}), ip=(?P<ip>[\w.:]+), actor_id")
@@ -306,7 +307,8 @@ class RayCluster(RankProcesses):
         ray_cluster.remove_files(self._directory, record.pid)
         if record.ray.role is not RayRole.ACTOR or record.has_ended or self._is_stopping:
             return
-        before, self._memory = self._memory, cgroup_memory.read_memory_stats()
+        before = self._memory
+        self._memory = cgroup_memory.read_memory_stats()
         oom_kill = cgroup_memory.detect_oom_kill(before, self._memory)
         actor = Actor(
             name=record.ray.name, pid=record.pid, has_died=True, out_of_memory=oom_kill.message if oom_kill else ""
@@ -340,10 +342,12 @@ class RayCluster(RankProcesses):
     def describe_processes(self) -> list[RankInfo]:
         """Return the command's output and the processes whose stacks best explain a stall."""
         self._activity.begin_inspection(time.monotonic())
-        first, roles = self._first, list(RayRole)
+        first = self._first
+        roles = list(RayRole)
 
         def order(pid: int) -> tuple[bool, bool, int, int]:
-            stat, process = procfs.read_stat(pid), self._running[pid]
+            stat = procfs.read_stat(pid)
+            process = self._running[pid]
             is_stopped = stat is not None and stat.state in "Tt"
             return not is_stopped, not process.group, roles.index(process.role), process.rank
 

@@ -184,7 +184,8 @@ class MetricsTracker:
             metrics = Metrics(step=_find_logged_step(captures), is_step_from_log=True)
         else:
             return None
-        named, standard = dict(values), dict[str, Any]()
+        named = dict(values)
+        standard = dict[str, Any]()
         for name, capture in captures.items():
             if name == "step":
                 continue
@@ -206,7 +207,8 @@ class MetricsTracker:
     def _read_progress(self, progress: Progress, now: float) -> Metrics:
         if not self._samples or self._samples[-1][1] != progress.step:
             self._samples = [*self._samples[-RATE_WINDOW_STEPS:], (now, progress.step)]
-        (first_at, first_step), (last_at, last_step) = self._samples[0], self._samples[-1]
+        (first_at, first_step) = self._samples[0]
+        (last_at, last_step) = self._samples[-1]
         steps_per_second = None
         if last_at > first_at:
             steps_per_second = (last_step - first_step) / (last_at - first_at)

@@ -23,7 +23,8 @@ from ciuic_store.isolation import read_original_environ
 MARKER = "CIUIC_SHELL"
 """This variable identifies the command's processes, which become children of the agent if they outlive their parent."""
 _RECORD_FILE = "shell-variables.json"
-_NOT_FOUND_EXIT_CODE, _NOT_STARTED_EXIT_CODE = 127, 126
+_NOT_FOUND_EXIT_CODE = 127
+_NOT_STARTED_EXIT_CODE = 126
 _JOB_PREFIXES = ("CIUIC_", "MASTER_", "PET_", "TORCHELASTIC_")
 _DESCRIPTIVE_VARIABLES = frozenset(
     f"CIUIC_{name}"

@@ -12,7 +12,8 @@ CHAINED = re.compile(r"^(The above exception was|During handling of the above)")
 """Matches the line that Python prints between chained tracebacks."""
 CUT_MARK = "[…]"
 OUTPUT_CHARACTERS = 2048
-PRECEDING_LINES, PRECEDING_CHARACTERS = 8, 700
+PRECEDING_LINES = 8
+PRECEDING_CHARACTERS = 700
 
 _FRAME = re.compile(r'^  File ".*", line \d+')
 _OUTERMOST_FRAME = re.compile(r'^  File ".*", line \d+(, in (<module>|_run_module_as_main))?$')
@@ -50,14 +51,16 @@ def list_tracebacks(lines: Sequence[str]) -> list[Traceback]:
                 root = index
                 if found and CHAINED.match(lines[start - 1]):
                     earlier = found.pop()
-                    start, root = earlier.start, earlier.root
+                    start = earlier.start
+                    root = earlier.root
                 found.append(Traceback(start, root, index, name[1], reaches_top))
             start = None
     return found
 
 
 def _list_frame_lines(lines: Sequence[str]) -> list[int]:
-    indexes, is_in_frame = [], False
+    indexes = []
+    is_in_frame = False
     for index, line in enumerate(lines):
         is_in_frame = bool(_FRAME.match(line)) or (is_in_frame and line.startswith("    "))
         if is_in_frame:
@@ -85,8 +88,10 @@ def format_output(lines: Sequence[str], start: int) -> str:
     preceding = "".join(f"{line}\n" for line in lines[:start][-PRECEDING_LINES:])
     if len(preceding) > PRECEDING_CHARACTERS:
         preceding = CUT_MARK + preceding[-PRECEDING_CHARACTERS:]
-    error, room = list(lines[start:]), OUTPUT_CHARACTERS - len(preceding)
-    frames, dropped = _list_frame_lines(error), set[int]()
+    error = list(lines[start:])
+    room = OUTPUT_CHARACTERS - len(preceding)
+    frames = _list_frame_lines(error)
+    dropped = set[int]()
     text = "\n".join(error)
     while len(text) > room and frames:
         dropped.add(frames.pop(len(frames) // 3))

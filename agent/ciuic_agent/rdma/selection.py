@@ -120,7 +120,8 @@ def _select_harmful(
 
 def matches_hca(port: Port, pattern: str) -> bool:
     """Return whether a value of NCCL_IB_HCA, in the form `[^][=]NAME[:PORT],...`, selects the port."""
-    excludes, pattern = pattern.startswith("^"), pattern.removeprefix("^")
+    excludes = pattern.startswith("^")
+    pattern = pattern.removeprefix("^")
     is_exact = pattern.startswith("=")
     for entry in filter(None, pattern.removeprefix("=").split(",")):
         name, number, *_ = f"{entry}:".split(":")
@@ -197,7 +198,8 @@ def _choose_gid_index(ports: Sequence[Port], inventory: Inventory) -> Preflight:
 
     Otherwise NCCL chooses, because an index can change with the link.
     """
-    sparse, version = [port.name for port in ports if _has_sparse_gids(port)], inventory.nccl_version
+    sparse = [port.name for port in ports if _has_sparse_gids(port)]
+    version = inventory.nccl_version
     if not sparse or inventory.settings.get("NCCL_IB_GID_INDEX", "").isdecimal():
         return Preflight()
     if version is not None and version >= SPARSE_GID_NCCL_VERSION:
@@ -293,7 +295,9 @@ def check_rdma(
     """Check the ports of a job that has requested RDMA. `environ` is the container's environment."""
     if not config.rdma or not has_detectable_transport(config):
         return Preflight()
-    ports, registrations, notes = list_ports(), None, []
+    ports = list_ports()
+    registrations = None
+    notes = []
     try:
         if devices := {port.device for port in ports if port.state == "ACTIVE"}:
             registrations = _run_probe(_find_python(config, environ), devices, environ)

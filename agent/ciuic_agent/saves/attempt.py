@@ -94,13 +94,14 @@ class Attempt:
         expects_peers: Callable[[], bool],
         on_work: Callable[[], None],
     ) -> None:
-        directive, plan, automatic, disk = (
-            preparation.directive,
-            preparation.plan,
-            preparation.automatic,
-            preparation.disk,
-        )
-        self._config, self.preparation, self._disk, self._on_work = config, preparation, disk, on_work
+        directive = preparation.directive
+        plan = preparation.plan
+        automatic = preparation.automatic
+        disk = preparation.disk
+        self._config = config
+        self.preparation = preparation
+        self._disk = disk
+        self._on_work = on_work
         self._expects_peers = expects_peers
         self.watcher = watcher = Watcher(config, directive, disk, preparation.holdings, plan)
         self._is_withdrawn = preparation.outcome is not None and preparation.outcome.is_withdrawn
@@ -156,7 +157,8 @@ class Attempt:
         write_instruction(directory, self._build_briefing())
         newest = self.use.newest or ScriptCheckpoint(path="")
         if self._directory is None:
-            self._directory, self._is_deferring = directory, bool(self.preparation.deferred)
+            self._directory = directory
+            self._is_deferring = bool(self.preparation.deferred)
             origin = self._loaded.part.checkpoint.step if self._loaded else 0
             self.watcher.processes = ProcessObserver(directory, self._config.ranks_per_node, origin)
             self.watcher.heard_at = time.monotonic()
@@ -180,7 +182,10 @@ class Attempt:
         }
 
     def _build_briefing(self) -> Briefing:
-        config, own, loaded, resume = self._config, self._own, self._loaded, self._resume
+        config = self._config
+        own = self._own
+        loaded = self._loaded
+        resume = self._resume
         return Briefing(
             config.job_uid,
             automatic_resume=self.preparation.directive.automatic_resume,
@@ -197,7 +202,8 @@ class Attempt:
 
     def handle_ranks_exited(self, ending: Ending) -> None:
         if self.watcher.ending is None:
-            self._exited_at, self.watcher.ending = time.monotonic(), ending
+            self._exited_at = time.monotonic()
+            self.watcher.ending = ending
             self._watching.wake()
 
     # --- Threads ---
@@ -221,10 +227,14 @@ class Attempt:
         self.is_final = True
 
     def _watch(self) -> None:
-        watcher, errors = self.watcher, OnceLogger(logger)
+        watcher = self.watcher
+        errors = OnceLogger(logger)
         while not self.is_final and (processes := watcher.processes) is not None:
-            started_at, orders, is_last = time.monotonic(), watcher.orders, self._is_over()
-            before, batches = watcher.view, self._disk.journal.batches
+            started_at = time.monotonic()
+            orders = watcher.orders
+            is_last = self._is_over()
+            before = watcher.view
+            batches = self._disk.journal.batches
             try:
                 self._poll(processes, is_last=is_last)
                 self._problem = ""
@@ -251,7 +261,8 @@ class Attempt:
         has_succeeded = watcher.ending is Ending.SUCCEEDED
         is_due = is_last or (self.update is None and time.monotonic() >= self.update_at)
         if is_due and self._config.store is not None and not has_succeeded and not self._is_deferring:
-            self.update, self.update_at = watcher.describe_update() or self.update, time.monotonic() + UPDATE_SECONDS
+            self.update = watcher.describe_update() or self.update
+            self.update_at = time.monotonic() + UPDATE_SECONDS
         if is_last and (has_succeeded or self._config.working_directory is not None):
             with self._disk.access():
                 self.outputs = watcher.list_outputs()
@@ -259,7 +270,8 @@ class Attempt:
     def _pause(self, processes: ProcessObserver, orders: Orders, *, scan_seconds: float) -> None:
         """Wait until the next scan is due, or until the coordinator or a process waits for one."""
         shortest, longest = POLL_SECONDS
-        watcher, next_at = self.watcher, time.monotonic() + min(longest, shortest + 5 * scan_seconds)
+        watcher = self.watcher
+        next_at = time.monotonic() + min(longest, shortest + 5 * scan_seconds)
         while time.monotonic() < next_at and not self.is_final:
             self._watching.sleep(REQUEST_POLL_SECONDS if watcher.ending is None else REQUEST_POLL_SECONDS / 5)
             is_stale = watcher.view.ending != watcher.ending and not self._problem
@@ -291,7 +303,8 @@ class Attempt:
         return self._is_abandoned and time.monotonic() - self._exited_at > SILENCE_SECONDS
 
     def _coordinate(self) -> None:
-        coordinator, watcher = self._coordinator, self.watcher
+        coordinator = self._coordinator
+        watcher = self.watcher
         assert coordinator is not None
         self._answered_at = time.monotonic()
         while not coordinator.orders.is_final:
@@ -355,7 +368,8 @@ class Attempt:
     # --- The report ---
 
     def _describe_newest(self) -> ScriptCheckpoint | None:
-        watcher, part = self.watcher, self.watcher.newest
+        watcher = self.watcher
+        part = self.watcher.newest
         if part is None or (self._is_withdrawn and part.checkpoint.attempt != watcher.attempt):
             return None
         # Other changes may precede the first save, and a script with resume arguments would then fail.
@@ -366,7 +380,9 @@ class Attempt:
         )
 
     def _describe_use(self, processes: ProcessObserver) -> CheckpointUse:
-        watcher, part, newest = self.watcher, self.watcher.newest, self._describe_newest()
+        watcher = self.watcher
+        part = self.watcher.newest
+        newest = self._describe_newest()
         has_saved = part is not None and part.checkpoint.attempt == watcher.attempt
         resume = None
         if self._resume is not None:
@@ -376,7 +392,8 @@ class Attempt:
         if stages := watcher.activity.stages:
             offset = stages[-1].offset
             earlier = {stage.identity for stage in (*watcher.stages.values(), *stages) if stage.offset < offset}
-            stage_number, stage_offset = len(earlier) + 1, min(max(0, offset), 2**62)
+            stage_number = len(earlier) + 1
+            stage_offset = min(max(0, offset), 2**62)
         findings = [finding for record in processes.observations for finding in record.findings]
         mirrors_results = watcher.tracker.has_written and not watcher.activity.steps  # It may have no state to save.
         return CheckpointUse(
@@ -394,7 +411,9 @@ class Attempt:
 
     def _list_findings(self, newest: ScriptCheckpoint | None) -> list[Finding]:
         """Say what is not protected."""
-        config, watcher, findings = self._config, self.watcher, list(self.preparation.findings)
+        config = self._config
+        watcher = self.watcher
+        findings = list(self.preparation.findings)
         if watcher.ending is None and not watcher.orders.is_final and self._measure_silence() > SILENCE_SECONDS:
             findings.append(UNREACHABLE_PODS)
         if UNKNOWN_VOLUME in watcher.orders.volumes:

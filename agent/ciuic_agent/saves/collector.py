@@ -67,9 +67,14 @@ class Collector:
         on_saved: Callable[[], None],
     ) -> None:
         """`on_saved` is called in the thread when there is a new part for the peer."""
-        self._config, self._attempt, self._directory = config, attempt, attempt_dir
-        self._storage, self._requester, self._on_saved = storage, requester, on_saved
-        self._preparation, self._watcher = attempt.preparation, attempt.watcher
+        self._config = config
+        self._attempt = attempt
+        self._directory = attempt_dir
+        self._storage = storage
+        self._requester = requester
+        self._on_saved = on_saved
+        self._preparation = attempt.preparation
+        self._watcher = attempt.watcher
         restored = self._preparation.automatic
         self._restored_step = restored.part.checkpoint.step if restored else -1
         self._has_restored_files = restored is not None
@@ -92,7 +97,8 @@ class Collector:
     def _poll(self, *, has_exited: bool) -> None:
         states = [record.saver for record in read_savers(self._directory)]
         saves = {state.automatic.step: state.automatic for state in states if state.automatic}  # All ranks report each.
-        new_steps, is_fetching = sorted(saves.keys() - self._steps), self._preparation.is_fetching
+        new_steps = sorted(saves.keys() - self._steps)
+        is_fetching = self._preparation.is_fetching
         if self._has_restored_files and not is_fetching and (new_steps or has_exited or self._has_loaded()):
             self._storage.delete(RESTORED_DIR)
             self._has_restored_files = False
@@ -116,7 +122,9 @@ class Collector:
 
         A script often needs the most memory after its loop, to merge or export its model.
         """
-        activity, stored, own = self._watcher.activity, self._watcher.orders.stored, self._preparation.holdings.parts
+        activity = self._watcher.activity
+        stored = self._watcher.orders.stored
+        own = self._preparation.holdings.parts
         has_finished = bool(activity.stages) and not activity.is_stage_running and not self._has_restored_files
         safe_step = stored.step if stored is not None and has_finished else -1
         tiers = self._storage.get_all_tiers(self._watcher.slot)
@@ -164,7 +172,8 @@ class Collector:
 
         Raises ValueError if the save could not be restored.
         """
-        attempt_dir, directive = self._directory, self._preparation.directive
+        attempt_dir = self._directory
+        directive = self._preparation.directive
         root = Path(save.directory).resolve()
         name = Path(save.path).resolve().relative_to(root)
         briefing = read_instruction(attempt_dir, Briefing)

@@ -98,8 +98,11 @@ class Coordinator:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """A save gets the next number if `is_step_taken`, so that its ID differs from that of an automatic save."""
-        self._config, self._attempt, self._pods = config, attempt, pods
-        self._is_step_taken, self._clock = is_step_taken, clock
+        self._config = config
+        self._attempt = attempt
+        self._pods = pods
+        self._is_step_taken = is_step_taken
+        self._clock = clock
         self.orders = Orders()
         self._newest = restored.checkpoint if restored else None
         self._sees_saves = restored is not None and restored.kind > SaveKind.MIRRORED
@@ -124,9 +127,11 @@ class Coordinator:
             if save is not None:
                 proposal = self._propose(save, views)
                 if self._take(proposal):
-                    self.orders, self._failures = replace(self.orders, concluded=proposal.token), 0
+                    self.orders = replace(self.orders, concluded=proposal.token)
+                    self._failures = 0
                 else:
-                    self.orders, self._failures = replace(self.orders, dropped=proposal.token), self._failures + 1
+                    self.orders = replace(self.orders, dropped=proposal.token)
+                    self._failures = self._failures + 1
             if all(view.ending for view in views) and (save is None or self._failures > 1):
                 written = tuple({path for view in views for path in view.written})
                 self.orders = replace(self.orders, written=written, is_final=True)
@@ -147,7 +152,8 @@ class Coordinator:
 
     def _direct(self, views: Sequence[View]) -> None:
         """Update the orders that do not depend on a new save."""
-        upload, stored = self.orders.upload, self.orders.stored
+        upload = self.orders.upload
+        stored = self.orders.stored
         pending = {checkpoint for view in views for checkpoint in view.pending}
         is_current = all(view.concluded == self.orders.concluded for view in views)
         if is_current and upload not in pending:
@@ -184,7 +190,8 @@ class Coordinator:
 
     def _take(self, proposal: Proposal) -> bool:
         """Make a checkpoint of a save, or dismiss it. Returns False if a pod has not answered or a file has changed."""
-        started_at, save = self._clock(), proposal.save
+        started_at = self._clock()
+        save = proposal.save
         offers = self._ask(lambda slot: self._pods[slot].offer(proposal))
         if offers is None or not _is_same(save, self._find_save([offer.view for offer in offers])):
             return False

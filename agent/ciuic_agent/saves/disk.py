@@ -95,7 +95,8 @@ class Disk:
     """All methods block and may raise OSError. Use them within `access`."""
 
     def __init__(self, config: AgentConfig, slot: int) -> None:
-        self._config, self.slot = config, slot
+        self._config = config
+        self.slot = slot
         self._lock = threading.RLock()
         self._errors = OnceLogger(logger)
         run = f"{config.store.bucket}/{config.store.prefix}" if config.store else config.job_uid
@@ -108,7 +109,8 @@ class Disk:
         self.unreadable: set[str] = set()
         self._probes: dict[str, str] = {}
         self._volume: tuple[Sequence[str], int] = ((), slot)
-        self._measured_at, self._used_bytes = -math.inf, 0
+        self._measured_at = -math.inf
+        self._used_bytes = 0
 
     @contextmanager
     def access(self) -> Iterator[None]:
@@ -127,7 +129,8 @@ class Disk:
             self.home = directory
             if Path(directory).is_dir():
                 self.load_journal(self._config.job_uid)
-        roots, root = self.journal.roots, self.find_root(directory)
+        roots = self.journal.roots
+        root = self.find_root(directory)
         if root is None:
             root = directory
             Path(root).mkdir(parents=True, exist_ok=True)
@@ -197,7 +200,8 @@ class Disk:
 
     def add_written(self, paths: Sequence[str]) -> bool:
         """Own paths in discovered directories, and return whether any was new."""
-        written, count = self.journal.written, len(self.journal.written)
+        written = self.journal.written
+        count = len(self.journal.written)
         for path in sorted(set(paths) - written):
             root = self.find_root(os.path.normpath(path))
             if root is not None and not self.journal.roots[root] and find_container(path, written) is None:
@@ -274,7 +278,8 @@ class Disk:
         No pod has looked for these names before they existed, so a cache of missing files cannot hide them.
         """
         if probes != self._volume[0]:
-            state, volume = self.get_own_dir(self.root).parent, self.slot
+            state = self.get_own_dir(self.root).parent
+            volume = self.slot
             others = (slot for slot, probe in enumerate(probes) if slot != self.slot and probe)
             seen = next((slot for slot in others if os.access(state / str(slot) / probes[slot], os.F_OK)), None)
             if seen is not None:
@@ -289,7 +294,8 @@ class Disk:
     def measure_free_bytes(self, *, is_exact: bool = False) -> int:
         """Return the room on the file system, or within a limit for which the kubelet would evict the pod."""
         root = next(path for path in (Path(self.root), *Path(self.root).parents) if path.exists())
-        free_bytes, limits = shutil.disk_usage(root).free, self._config.volume_limits
+        free_bytes = shutil.disk_usage(root).free
+        limits = self._config.volume_limits
         mount = max((path for path in limits if root.is_relative_to(path)), key=len, default=None)
         if mount is None or not limits[mount] or Path(mount).stat().st_dev != root.stat().st_dev:
             return free_bytes
@@ -299,7 +305,8 @@ class Disk:
                 with suppress(FileNotFoundError):
                     status = os.lstat(path)
                     sizes[status.st_ino] = status.st_size
-            self._measured_at, self._used_bytes = time.monotonic(), sum(sizes.values())
+            self._measured_at = time.monotonic()
+            self._used_bytes = sum(sizes.values())
         return min(free_bytes, limits[mount] - self._used_bytes)
 
     def has_room(self, copy_bytes: int, save_bytes: int) -> bool:

@@ -36,7 +36,8 @@ class Holdings:
     """
 
     def __init__(self, disk: Disk, *, has_store: bool) -> None:
-        self._disk, self._has_store = disk, has_store
+        self._disk = disk
+        self._has_store = has_store
         self.parts: dict[CheckpointId, LocalPart] = {}
         self.stored: dict[CheckpointId, CheckpointPart] = {}
         """The parts that this pod has uploaded, with their places in the store."""
@@ -71,7 +72,8 @@ class Holdings:
         return LocalPart(part, self._disk.slot, partial(self._locate, part))
 
     def _locate(self, part: CheckpointPart, name: str) -> tuple[Path, FileVersion]:
-        path, entry = Path(part.root, name), part.files[name]
+        path = Path(part.root, name)
+        entry = part.files[name]
         held = self.find_copy(str(path), entry)
         if held is None:
             return path, entry.version
@@ -111,10 +113,13 @@ class Holdings:
 
         `overwritten` names need a copy.
         """
-        self._next, self.has_saved = part, True
-        new, copied = {}, []
+        self._next = part
+        self.has_saved = True
+        new = {}
+        copied = []
         for name, entry in part.files.items():
-            path, size_bytes = str(Path(part.root, name)), entry.version.size_bytes
+            path = str(Path(part.root, name))
+            size_bytes = entry.version.size_bytes
             if entry.step != part.checkpoint.step or not size_bytes or self.find_copy(path, entry):
                 continue
             new[path] = entry
@@ -147,7 +152,8 @@ class Holdings:
         self._disk.write_record(f"{part.checkpoint}.part.json", msgspec.json.encode(part))
         if is_stored:
             self._record_upload(part)
-        self.parts, self._next = self.parts | {part.checkpoint: self.view(part)}, None
+        self.parts = self.parts | {part.checkpoint: self.view(part)}
+        self._next = None
         kept = {*sorted(self.parts)[-MAX_PARTS:], self.uploading, max(self.stored, default=None)}
         self.discard(lambda checkpoint: checkpoint not in kept)
 
@@ -196,7 +202,8 @@ class Holdings:
                 self.release(keys)
 
     def release(self, keys: Set[str]) -> None:
-        before, self._held = self._held, {key: path for key, path in self._held.items() if key not in keys}
+        before = self._held
+        self._held = {key: path for key, path in self._held.items() if key not in keys}
         for key in before.keys() & keys:
             with suppress(OSError):
                 before[key].unlink()

@@ -66,7 +66,8 @@ class Declarations:
     """The saves that `checkpoint.pattern` and `checkpoint.completionMarker` declare. Paths are absolute."""
 
     def __init__(self, pattern: str | None, marker: str | None, roots: Container[str]) -> None:
-        self.roots, self._marker = roots, marker or DEFAULT_MARKER
+        self.roots = roots
+        self._marker = marker or DEFAULT_MARKER
         self.pattern = pattern or self._marker.rpartition("/")[0]
         """A marker such as `step-*/DONE` also names the directories of the saves."""
 

@@ -184,7 +184,8 @@ def build_plan(
     Of several files with one name, their own is used. Without `root`, the files return to the script's directory. After
     a change of the topology, every pod needs all files, and slot 0 carries them into later checkpoints.
     """
-    first, volume = parts[min(parts)], {slot, *members}
+    first = parts[min(parts)]
+    volume = {slot, *members}
     has_same_topology = (first.nodes, first.world_size) == (config.nodes, config.nodes * config.ranks_per_node)
     own_part = parts[slot] if has_same_topology else first
     root = root or _choose_root(config, own_part.root, first)
@@ -225,7 +226,8 @@ def _relocate_stages(first: CheckpointPart, own: CheckpointPart, root: str) -> t
     own_stages = own.stages if len(own.stages) == len(first.stages) else first.stages
     stages = []
     for stage, own_stage in zip(first.stages, own_stages, strict=True):
-        directory, checkpoint = relocate(stage.directory), relocate(stage.checkpoint)
+        directory = relocate(stage.directory)
+        checkpoint = relocate(stage.checkpoint)
         stages.append(replace(stage, identity=own_stage.identity, directory=directory, checkpoint=checkpoint))
     return tuple(stages)
 
@@ -266,7 +268,8 @@ def place_files(plan: RestorePlan) -> None:
 
 def create_files(files: Mapping[Path, RestoredFile], fetcher: Fetcher, *, may_link: bool) -> None:
     """Create each file from its local copy, or else download what it still lacks."""
-    copies, downloads = {}, []
+    copies = {}
+    downloads = []
     fetcher.forget(target for target in files if not target.exists())
     for target, file in files.items():
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -296,7 +299,8 @@ class RangeServer:
 
     def __init__(self, plans: Sequence[RestorePlan], directory: Path) -> None:
         """The script loads the last of `plans`."""
-        self._part, self._directory = plans[-1].part, directory
+        self._part = plans[-1].part
+        self._directory = directory
         self.files = {path: plan for plan in plans for path in plan.list_remote()}
         self._fetched: dict[str, set[tuple[int, int]]] = {}
 
@@ -305,7 +309,8 @@ class RangeServer:
         checkpoint."""
         # The files of an automatic save are deleted once they have been loaded.
         if earlier is not None and earlier._part.token == self._part.token and not self._part.is_automatic:
-            self._directory, self._fetched = earlier._directory, earlier._fetched
+            self._directory = earlier._directory
+            self._fetched = earlier._fetched
             return
         for server in filter(None, (earlier, self)):
             shutil.rmtree(server._directory, ignore_errors=True)
@@ -322,9 +327,11 @@ class RangeServer:
 
     def _fetch(self, wanted: Mapping[str, Sequence[tuple[int, int]]]) -> dict[str, str]:
         """Download offsets and lengths by path, and return the local file of each path."""
-        targets, downloads = {}, dict[Fetcher, list[Download]]()
+        targets = {}
+        downloads = dict[Fetcher, list[Download]]()
         for path, spans in wanted.items():
-            plan, target = self.files[path], self._directory / path.lstrip("/")
+            plan = self.files[path]
+            target = self._directory / path.lstrip("/")
             file = plan.files[path]
             if not target.exists():
                 plan.fetcher.forget([target])

@@ -82,8 +82,13 @@ class Preparation:
         repository: CheckpointRepository | None,
         is_needed: Callable[[], bool],
     ) -> None:
-        self._config, self.directive, self.disk, self.holdings = config, directive, disk, holdings
-        self._group, self._repository, self._is_needed = group, repository, is_needed
+        self._config = config
+        self.directive = directive
+        self.disk = disk
+        self.holdings = holdings
+        self._group = group
+        self._repository = repository
+        self._is_needed = is_needed
         self.plan: RestorePlan | None = None
         self.preparer = Preparer(disk, holdings, directive.attempt, None)
         self.outcome: Outcome | None = None
@@ -96,7 +101,8 @@ class Preparation:
         self.is_fetching = False
         """Whether the files of the automatic save have yet to be put in place."""
         self.findings: list[Finding] = []
-        self._storage, self._listeners = storage, group.listeners
+        self._storage = storage
+        self._listeners = group.listeners
         self._places: dict[CheckpointId, _Places] = {}
         storage.delete(INCOMING_DIR, POOL_DIR, RESTORED_DIR)
         storage.sweep()
@@ -141,7 +147,9 @@ class Preparation:
     def _prepare_directories(
         self, fetcher: Fetcher | None, *, may_defer: bool = False, keeps_files: bool = False
     ) -> None:
-        disk, slot, automatic = self.disk, self.directive.slot, self.automatic
+        disk = self.disk
+        slot = self.directive.slot
+        automatic = self.automatic
         plan = self._open_directories(fetcher)
         own = describe_leftovers(disk, self.directive, plan.checkpoint if plan else None)
         if self._config.nodes > 1:
@@ -189,9 +197,11 @@ class Preparation:
         """Return the places of each part: this pod or the part's own, the next pod, which may have a replica, and the
         store."""
         if self._listeners != self._group.listeners:  # A restarted operator learns the addresses one by one.
-            self._listeners, self._places = self._group.listeners, {}
+            self._listeners = self._group.listeners
+            self._places = {}
         if checkpoint not in self._places:
-            own, nodes = self.directive.slot, self._config.nodes
+            own = self.directive.slot
+            nodes = self._config.nodes
             peers = {
                 slot: self._listeners.get(slot) for slot in range(nodes) if slot != own and not self._group.has_failed
             }
@@ -255,13 +265,15 @@ class Preparation:
         return plan
 
     def _continues(self, update: Location, plan: RestorePlan | None) -> bool:
-        part, config = update.part, self._config
+        part = update.part
+        config = self._config
         has_same_size = (part.nodes, part.world_size) == (config.nodes, config.nodes * config.ranks_per_node)
         return has_same_size and part.token == (plan.part.token if plan else NO_CHECKPOINT)
 
     def _write_share(self, plan: RestorePlan, outcome: Outcome, members: tuple[int, ...], *, may_defer: bool) -> None:
         """Write the outdated files of this pod's own part, and a share of those whose pod is on another volume."""
-        slot, share = self.directive.slot, []
+        slot = self.directive.slot
+        share = []
         for path in map(self.disk.expand, outcome.outdated):
             writer = plan.files[path].slot
             if slot != (writer if writer in members else members[writer % len(members)]):
@@ -306,10 +318,8 @@ class Preparation:
             parts = places.fetcher.read_parts()
         if not all(part.is_automatic and part.stages for part in parts.values()):
             raise DamagedCheckpointError("its parts belong to different saves")
-        draft, own = (
-            build_plan(self._config, places.fetcher, parts, slot, root="/"),
-            self._find_tiers(checkpoint).get(slot),
-        )
+        draft = build_plan(self._config, places.fetcher, parts, slot, root="/")
+        own = self._find_tiers(checkpoint).get(slot)
         size_bytes = sum(file.entry.version.size_bytes for file in draft.files.values() if not file.is_remote)
         root = self._storage.create_restored_dir(size_bytes, own.get_files_dir(checkpoint) if own else None)
         if root is None:
@@ -329,9 +339,11 @@ class Preparation:
 
         A new pod keeps its part for the next failure.
         """
-        plan, slot = self.automatic, self.directive.slot
+        plan = self.automatic
+        slot = self.directive.slot
         assert plan is not None
-        checkpoint, files = plan.part.checkpoint, dict(plan.files)
+        checkpoint = plan.part.checkpoint
+        files = dict(plan.files)
         tiers = self._find_tiers(checkpoint)
         for writer, tier in tiers.items():
             tier.verify(
@@ -340,7 +352,8 @@ class Preparation:
         origin = "this pod" if slot in tiers else "the store"
         with closing(self._open(checkpoint)) as places:
             if slot not in tiers and slot in places.replicas.summaries:
-                tiers, origin = tiers | self._storage.get_tiers(slot), "a peer"
+                tiers = tiers | self._storage.get_tiers(slot)
+                origin = "a peer"
                 places.replicas.copy(slot, tiers[slot])
             for path, file in plan.files.items():
                 if file.slot in tiers:

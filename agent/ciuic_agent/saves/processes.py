@@ -116,7 +116,8 @@ class ProcessObserver:
 
     def list_stages(self) -> list[TrainingStage]:
         """Return the stages that have begun, the most recent one last."""
-        stages, latest = {}, None
+        stages = {}
+        latest = None
         for record in self.observations:
             for stage in record.stages:
                 stages[stage.identity] = latest = stage
@@ -135,7 +136,8 @@ class ProcessObserver:
 
     def list_latest(self) -> list[Observations]:
         """Return the record of each rank's latest process that has trained or saved, and those of other processes."""
-        by_rank, others = {}, []
+        by_rank = {}
+        others = []
         for record in self.observations:
             if record.local_rank is None:
                 others.append(record)
@@ -159,7 +161,8 @@ class ProcessObserver:
         self._seen_pids = {record.pid for record in self._records}
         running = [record for record in self._records if record.pid not in self._outlived_pids]
         waiting = [record for record in self._records if record.awaits_acknowledgment]
-        stepped, latest = self.list_stepped(), self.list_latest()
+        stepped = self.list_stepped()
+        latest = self.list_latest()
         sources = {progress.source for progress in stepped}
         origin = self._origin if Source.COUNTED in sources else 0
         saves = []

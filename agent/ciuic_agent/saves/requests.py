@@ -39,7 +39,10 @@ class SaveRequester:
 
     def begin_attempt(self, attempt_dir: Path) -> None:
         """Write the first orders. Call this before the ranks start."""
-        self._attempt_dir, self._orders, self._written, self._savers = attempt_dir, self._initial, None, []
+        self._attempt_dir = attempt_dir
+        self._orders = self._initial
+        self._written = None
+        self._savers = []
         self.poll()
 
     def end_attempt(self) -> None:

@@ -100,7 +100,10 @@ class Preparer:
     """Changes the directories for one attempt. Its methods raise the errors of `CheckpointSource.prepare`."""
 
     def __init__(self, disk: Disk, holdings: Holdings, attempt: int, plan: RestorePlan | None) -> None:
-        self._disk, self._holdings, self._attempt, self._plan = disk, holdings, attempt, plan
+        self._disk = disk
+        self._holdings = holdings
+        self._attempt = attempt
+        self._plan = plan
         self._files = {path: file for path, file in plan.files.items() if not file.is_remote} if plan else {}
         self.missing: list[str] = []
         """The files besides the save that no place has anymore."""
@@ -167,7 +170,8 @@ class Preparer:
         return tuple(map(self._disk.shorten, paths))
 
     def _differs(self, path: str) -> bool:
-        entry, present = self._files[path].entry, read_version(path)
+        entry = self._files[path].entry
+        present = read_version(path)
         has_grown = entry.role is not FileRole.SAVE and has_been_appended_to(path, entry, present)
         return present != entry.version and not has_grown
 
@@ -286,7 +290,8 @@ class Preparer:
         """Create files under temporary names. After an error, another call continues where this one has stopped."""
         if not paths:
             return {}
-        plan, disk = self._plan, self._disk
+        plan = self._plan
+        disk = self._disk
         assert plan is not None
         files: dict[str, RestoredFile] = {}
         fetched = {}
@@ -319,9 +324,14 @@ class Preparer:
 
     def finish(self, pods: Sequence[Leftovers]) -> None:
         """Record that the directories are ready. `pods` are those on this volume."""
-        journal, plan = self._disk.journal, self._plan
-        journal.attempt, journal.has_unfinished_save = self._attempt, False
-        journal.unfinished, journal.torn, journal.untaken, journal.unused = set(), set(), {}, set()
+        journal = self._disk.journal
+        plan = self._plan
+        journal.attempt = self._attempt
+        journal.has_unfinished_save = False
+        journal.unfinished = set()
+        journal.torn = set()
+        journal.untaken = {}
+        journal.unused = set()
         journal.newest = plan.checkpoint if plan else None
         journal.saves = {}
         if plan is not None:

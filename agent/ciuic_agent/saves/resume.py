@@ -109,7 +109,8 @@ class ResumeObserver:
 
     def describe(self, processes: ProcessObserver, *, has_saved: bool, has_succeeded: bool = False) -> ResumeEvidence:
         """Return the evidence so far. `has_saved` tells whether the attempt has completed a save."""
-        plan, has_stepped = self._plan, bool(processes.list_stepped())
+        plan = self._plan
+        has_stepped = bool(processes.list_stepped())
         has_loaded = any(record.loaded for record in processes.observations)
         begun = [stage.identity for stage in processes.list_stages()]
         is_other_stage = plan.is_reported and bool(begun) and self._identity not in begun
@@ -155,7 +156,8 @@ class ResumeObserver:
         """Return the step at which each rank's framework began to train. Of a rank's processes, the earliest counts."""
         steps = {}
         for record in reversed(observations):
-            step, local_rank = record.first_steps.get(self._identity, -1), record.local_rank or 0
+            step = record.first_steps.get(self._identity, -1)
+            local_rank = record.local_rank or 0
             if 0 <= step < 2**62 and 0 <= local_rank < 1024:  # The script can write anything into its record.
                 steps[self._first_rank + local_rank] = step
         return steps

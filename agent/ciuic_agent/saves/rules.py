@@ -269,7 +269,8 @@ def _find_step(views: Sequence[View], report: Save | None, name: str) -> tuple[i
     if report is not None and report.observed_step is not None:
         lowest = likely = highest = report.observed_step
     elif changes and any(view.lowest_step is not None for view in views):
-        lowest, highest = min(item.step_before for item in changes), max(item.step_after for item in changes)
+        lowest = min(item.step_before for item in changes)
+        highest = max(item.step_after for item in changes)
         likely = min(item.step_at_first for item in changes) if name else highest
     else:
         return None, None
@@ -323,7 +324,8 @@ def divide_files(offers: Mapping[int, Offer]) -> dict[str, tuple[int, FileEntry]
         newest[name] = max(
             entries.values(), key=lambda item: (item.version.modified_ns, item.version, item.role, item.step)
         )
-    loads, divided = dict.fromkeys(offers, 0), {}
+    loads = dict.fromkeys(offers, 0)
+    divided = {}
     for name in sorted(newest, key=lambda name: (-newest[name].version.size_bytes, name)):
         slots = [slot for slot, entry in seen[name].items() if entry.version == newest[name].version]
         owner = next((slot for slot in slots if name in offers[slot].held), None)

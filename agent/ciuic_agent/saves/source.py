@@ -86,9 +86,15 @@ class ScriptSource(CheckpointSource):
         """Worker threads call `on_saved` when there is a new part for the peer, and `on_work` when there is more to
         upload."""
         super().__init__(self._find_tiers, get_replica_tiers)
-        self._config, self._repository, self._group = config, repository, group
-        self._storage, self._requester, self._get_slot, self._on_saved = storage, requester, get_slot, on_saved
-        self._on_work, self._expects_peers = on_work, expects_peers
+        self._config = config
+        self._repository = repository
+        self._group = group
+        self._storage = storage
+        self._requester = requester
+        self._get_slot = get_slot
+        self._on_saved = on_saved
+        self._on_work = on_work
+        self._expects_peers = expects_peers
         self._collector: Collector | None = None
         self._automatic_writers: dict[Upload, ChunkWriter] = {}
         self._deferred_upload: tuple[CheckpointId, float] | None = None
@@ -138,7 +144,8 @@ class ScriptSource(CheckpointSource):
         return self.list_local()
 
     def _finish_attempt(self) -> None:
-        attempt, collector = self.attempt, self._collector
+        attempt = self.attempt
+        collector = self._collector
         self.handle_ranks_exited(Ending.KILLED)
         if attempt is not None:
             attempt.finish()
@@ -151,7 +158,8 @@ class ScriptSource(CheckpointSource):
         """Take over what the slot's previous pod has left, if the volume has outlived it."""
         config = self._config
         if directive.slot != self._disk.slot:
-            self._disk, self._shared = Disk(config, directive.slot), ()
+            self._disk = Disk(config, directive.slot)
+            self._shared = ()
             self.holdings = Holdings(self._disk, has_store=self._repository is not None)
         home = config.checkpoint_directory or directive.directory
         with self._disk.access():
@@ -212,12 +220,15 @@ class ScriptSource(CheckpointSource):
         """Let uploads build on the restored checkpoint, and not on one that the operator has passed over."""
         if self._repository is None:
             return
-        writer, plan, stored = ChunkWriter(self._repository), preparation.plan, self.holdings.stored
+        writer = ChunkWriter(self._repository)
+        plan = preparation.plan
+        stored = self.holdings.stored
         if stored:
             writer.continue_from(stored[max(stored)].root, stored[max(stored)].files)
         elif plan is not None:
             writer.continue_from("/", {path: file.entry for path, file in plan.files.items() if file.is_own})
-        self._writer, self._update_chunks = writer, set()
+        self._writer = writer
+        self._update_chunks = set()
 
     def complete_restore(self, checkpoint: CheckpointId, attempt: int) -> None:
         if (current := self.attempt) is not None:
@@ -255,7 +266,8 @@ class ScriptSource(CheckpointSource):
             collector.worker.wake()
 
     def is_settled(self) -> bool:
-        attempt, collector = self.attempt, self._collector
+        attempt = self.attempt
+        collector = self._collector
         return attempt is None or collector is None or (attempt.is_final and collector.is_final)
 
     def get_outputs(self) -> SourceOutputs:
@@ -263,7 +275,9 @@ class ScriptSource(CheckpointSource):
 
     def describe_use(self) -> CheckpointUse:
         """Return what the source has observed about whether the script saves and loads its checkpoints."""
-        attempt, unstored, changed = self.attempt, self._unstored, self._changed
+        attempt = self.attempt
+        unstored = self._unstored
+        changed = self._changed
         if attempt is None:
             return CheckpointUse()
         findings = [*attempt.use.findings, *(self._room_findings or ())]
@@ -291,7 +305,8 @@ class ScriptSource(CheckpointSource):
 
         While the ranks run, slot 0 names the next.
         """
-        pending, named = self.holdings.list_pending(), self.holdings.uploading
+        pending = self.holdings.list_pending()
+        named = self.holdings.uploading
         if named in pending:
             pending.sort(key=lambda checkpoint: checkpoint != named)
         elif named is not None and not self.is_settled():
@@ -325,7 +340,8 @@ class ScriptSource(CheckpointSource):
         if number == OWN_SAVE:
             self._upload_own_save(checkpoint, put_shard, is_needed)
             return
-        tier, writers = self._upload_tiers.get(number), self._automatic_writers
+        tier = self._upload_tiers.get(number)
+        writers = self._automatic_writers
         if self._repository is None or not isinstance(tier, FileTier):
             return
         for older in [other for other in list(writers) if other.checkpoint != checkpoint]:
@@ -340,7 +356,8 @@ class ScriptSource(CheckpointSource):
                     put_shard(None)
                 else:
                     put_shard(writer.upload(local, is_needed).build_shard(number))
-                self._uploaded, self._uploaded_batches = local.part, ()
+                self._uploaded = local.part
+                self._uploaded_batches = ()
         finally:
             self._storage.uploading = None
 
@@ -348,7 +365,8 @@ class ScriptSource(CheckpointSource):
         self, checkpoint: CheckpointId, put_shard: Callable[[ShardObject], None], is_needed: Callable[[], bool]
     ) -> None:
         """Upload a save in the script's directory. It counts as uploaded once `put_shard` has returned."""
-        local, writer = self.holdings.parts.get(checkpoint), self._writer
+        local = self.holdings.parts.get(checkpoint)
+        writer = self._writer
         if local is None or writer is None:
             return
         self._update_chunks = set()  # The checkpoint may take them over.
@@ -362,10 +380,12 @@ class ScriptSource(CheckpointSource):
             with self._disk.access():
                 self.holdings.discard(checkpoint.__eq__)
             raise
-        self._changed, self._unstored = [*self._changed, writer.changed][-REPEATED_CHANGES:], None
+        self._changed = [*self._changed, writer.changed][-REPEATED_CHANGES:]
+        self._unstored = None
         with self._disk.access():
             self.holdings.mark_uploaded(stored)
-        self._uploaded, self._uploaded_batches = stored, ()
+        self._uploaded = stored
+        self._uploaded_batches = ()
         self._upload_next_batches()  # With a backlog of saves, no update would follow.
 
     def abandon(self, checkpoint: CheckpointId) -> None:
@@ -376,12 +396,16 @@ class ScriptSource(CheckpointSource):
 
     def upload_update(self, is_needed: Callable[[], bool]) -> bool:
         """Store the waiting update of the mirror, and return whether there was one. Raises StoreError or OSError."""
-        attempt, writer, repository = self.last_started, self._writer, self._repository
+        attempt = self.last_started
+        writer = self._writer
+        repository = self._repository
         if attempt is None or writer is None or repository is None:
             return False
         self._check_room(attempt)
         self._upload_next_batches()
-        update, newest, started_at = attempt.update, attempt.watcher.newest, time.monotonic()
+        update = attempt.update
+        newest = attempt.watcher.newest
+        started_at = time.monotonic()
         if update is None or self.holdings.list_pending() or not is_needed():
             return False
         if newest is None or newest.token == update.token:
@@ -394,7 +418,8 @@ class ScriptSource(CheckpointSource):
                 self._update_chunks = (self._update_chunks & used) | (used - before)
         if attempt.update is update:
             pause_seconds = max(UPDATE_SECONDS, UPDATE_PAUSE_FACTOR * (time.monotonic() - started_at))
-            attempt.update_at, attempt.update = time.monotonic() + pause_seconds, None
+            attempt.update_at = time.monotonic() + pause_seconds
+            attempt.update = None
         return True
 
     def _upload_next_batches(self) -> None:
@@ -414,7 +439,8 @@ class ScriptSource(CheckpointSource):
         A plan needs the index of every pod, so only the first two make one. The other pods need what the second one
         does.
         """
-        watcher, stored = attempt.watcher, self.holdings.stored
+        watcher = attempt.watcher
+        stored = self.holdings.stored
         if self._room_findings is not None or not stored or watcher.slot > 1 or self._config.nodes == 1:
             return
         if watcher.has_own_disk and not attempt.is_final:

@@ -105,7 +105,8 @@ class Tracker:
             self.adopt(path, listing[path])
         self._changed: set[str] = set()
         self._group: set[str] = set()
-        self._is_group_closed, self._group_count = True, 0
+        self._is_group_closed = True
+        self._group_count = 0
         self._earlier_groups: dict[str, int] = {}
         """The groups of the known files that were saved before the last group of their checkpoint. Each is a save of
         its own."""
@@ -135,7 +136,8 @@ class Tracker:
         return listing != self.scan.listing or any(file.closed_at is None for file in self.files.values())
 
     def observe(self, scan: Scan) -> None:
-        before, self.scan = self.scan, scan
+        before = self.scan
+        self.scan = scan
         if not scan.was_killed:
             self._alive_at = scan.now
         has_stepped = self._follow_steps(before)
@@ -164,15 +166,19 @@ class Tracker:
                 file.changed_step = file.begun_step = file.opened_step = NO_STEP
         if scan.lowest_step == before.lowest_step:
             return False
-        self._step_seconds, self._stepped_at = scan.now - self._stepped_at, scan.now
+        self._step_seconds = scan.now - self._stepped_at
+        self._stepped_at = scan.now
         return True
 
     def _record_change(self, path: str, version: FileVersion, before: Scan) -> None:
-        scan, file, entry = self.scan, self.files.get(path), _read_entry(path, version)
+        scan = self.scan
+        file = self.files.get(path)
+        entry = _read_entry(path, version)
         if file is None:
             file = self.files[path] = _File(entry, begun_step=_or_no_step(scan.highest_step))
         elif not has_been_appended_to(path, file.entry, version) or self._is_declared(path):
-            file.is_log, file.begun_step = False, _or_no_step(scan.highest_step)
+            file.is_log = False
+            file.begun_step = _or_no_step(scan.highest_step)
             file.rewrites += file.closed_at is not None
             if not file.is_restless:
                 self._overwritten_at = scan.now
@@ -181,18 +187,24 @@ class Tracker:
             file.is_log |= before.lowest_step is None or before.lowest_step > file.begun_step
         if file.closed_at is not None:
             file.access = None
-        file.entry, file.closed_at, self.has_written = entry, None, True
-        file.changed_at, file.changed_step = scan.now, _or_no_step(scan.highest_step)
+        file.entry = entry
+        file.closed_at = None
+        self.has_written = True
+        file.changed_at = scan.now
+        file.changed_step = _or_no_step(scan.highest_step)
 
     def _follow_access(self, path: str, file: _File) -> bool:
         """Note whether a file is open. Returns True if one that had stayed open is now finished, which is a change."""
-        scan, access = self.scan, self.scan.open_files.get(path)
+        scan = self.scan
+        access = self.scan.open_files.get(path)
         if scan.was_killed:
             return False
         if access is not None:
             if file.access is None or file.closed_at is not None:
-                file.opened_at, file.opened_step = scan.now, _or_no_step(scan.highest_step)
-            file.access, file.closed_at = access, None
+                file.opened_at = scan.now
+                file.opened_step = _or_no_step(scan.highest_step)
+            file.access = access
+            file.closed_at = None
             self._classify_open_file(path, file)
             return False
         if file.closed_at is None and read_version(path) == file.entry.version:
@@ -226,7 +238,8 @@ class Tracker:
         scan = self.scan
         changed = self._select_plain(changed)
         if changed and self._is_group_closed:
-            self._group, self._step_before = set(), before.lowest_step or 0
+            self._group = set()
+            self._step_before = before.lowest_step or 0
             self._group_count += 1
         for path in changed:
             self.files[path].group = self._group_count
@@ -236,7 +249,9 @@ class Tracker:
         if changed or not self._is_group_closed:
             self._is_group_closed = not scan.reported and not changed and all(map(self._has_settled, awaited))
         if all(map(self._has_settled, awaited)):
-            self._busy_steps, self._busy_seconds, self._longest_pause_seconds = 0, 0.0, 0.0
+            self._busy_steps = 0
+            self._busy_seconds = 0.0
+            self._longest_pause_seconds = 0.0
         else:
             pause_seconds = scan.now - max(file.changed_at for file in awaited)
             self._longest_pause_seconds = max(self._longest_pause_seconds, pause_seconds)
@@ -313,7 +328,8 @@ class Tracker:
 
     def describe_changes(self, saved: Set[str]) -> Changes:
         """Summarize the files from `select_save` for the coordinator."""
-        scan, markers = self.scan, set(filter(self._declarations.is_marker, self._changed))
+        scan = self.scan
+        markers = set(filter(self._declarations.is_marker, self._changed))
         is_mirrored = not self._declarations.pattern and not scan.reported and not markers
         paths = saved | markers or (self._changed if is_mirrored else set())
         files = [self.files[path] for path in paths]
@@ -353,7 +369,8 @@ class Tracker:
 
     def describe_files(self, saved: Set[str], step: int) -> tuple[dict[str, FileEntry], set[str]]:
         """Return the files of the checkpoint that a save makes, and those that have no finished version right now."""
-        entries, unfinished = {}, set()
+        entries = {}
+        unfinished = set()
         for path, file in self.files.items():
             if path in saved:
                 entries[path] = replace(file.entry, role=FileRole.SAVE, step=step)
@@ -405,12 +422,14 @@ class Tracker:
                 self._earlier_groups[path] = self.files[path].group
         self.known = dict(entries)
         self._saves = [*filter(None, self._saves[-1:]), saved]
-        self._busy_steps, self._busy_seconds = 0, 0.0
+        self._busy_steps = 0
+        self._busy_seconds = 0.0
         for path, file in self.files.items():
             entry = entries.get(path)
             if entry is None or entry.version != file.entry.version:
                 continue
-            file.entry, file.is_log = _carry(entry), file.is_log and not entry.role.is_saved
+            file.entry = _carry(entry)
+            file.is_log = file.is_log and not entry.role.is_saved
             if entry.role is FileRole.SAVE or self._declarations.find_entry(path) is None:
                 self._changed.discard(path)
         self._group &= self._changed
@@ -440,7 +459,8 @@ class Tracker:
         # A short write can fall between two scans. The file has then been truncated, and has not regained its length.
         if not self.scan.was_killed or not self._replaces_stored_file(path) or self.scan.reported:
             return False
-        size_bytes, known = file.entry.version.size_bytes, self.known[path]
+        size_bytes = file.entry.version.size_bytes
+        known = self.known[path]
         return size_bytes < known.version.size_bytes and (known.role.is_saved or not size_bytes)
 
     def list_half_overwritten(self, torn: Set[str]) -> set[str]:
@@ -467,7 +487,8 @@ class Tracker:
     def list_half_written(self, torn: Set[str]) -> set[str]:
         """Return the directories in which the current step has begun to repeat the files of a save, and has torn
         one."""
-        new, directories = set(self._list_new_files_of_step()), set()
+        new = set(self._list_new_files_of_step())
+        directories = set()
         for directory in {path.rpartition("/")[0] for path in torn & new}:
             inside = {path for path in self.scan.listing if is_within(path, directory)}
             saved = {path.rpartition("/")[2] for path, entry in self.known.items() if entry.role.is_saved}

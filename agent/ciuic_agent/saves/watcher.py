@@ -73,8 +73,12 @@ class Watcher:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Take the prepared directories as the baseline. `plan` is what was restored to them."""
-        self._config, self._disk, self._holdings, self._clock = config, disk, holdings, clock
-        self.attempt, self.slot = directive.attempt, directive.slot
+        self._config = config
+        self._disk = disk
+        self._holdings = holdings
+        self._clock = clock
+        self.attempt = directive.attempt
+        self.slot = directive.slot
         self._signer = PathSigner(directive.path_key)
         self._started_ns = time.time_ns()
         known = {path: file.entry for path, file in plan.files.items() if file.is_own} if plan else {}
@@ -92,7 +96,8 @@ class Watcher:
         self.ending: Ending | None = None
         self.has_failed_rank = False
         self.repeated_steps = 0
-        self.orders, self.heard_at = Orders(), clock()
+        self.orders = Orders()
+        self.heard_at = clock()
         self.view = View()
         self.candidate: _Candidate | None = None
         self.is_asked = False
@@ -146,12 +151,15 @@ class Watcher:
 
     def _scan(self, processes: ProcessObserver, *, is_forced: bool) -> None:
         """The records are read before and after the listing, to be sure that they describe it."""
-        disk, tracker, ending = self._disk, self.tracker, self.ending
+        disk = self._disk
+        tracker = self.tracker
+        ending = self.ending
         before = processes.read_activity(has_exited=ending is not None)
         self._open_directories(before)
         is_idle = before.reports_saves and before.saves == self.activity.saves and ending is None
         is_due = is_forced or not is_idle or self._clock() - tracker.scan.now > FRAMEWORK_SCAN_SECONDS
-        self.activity, after = before, before
+        self.activity = before
+        after = before
         reports = self._list_reports()
         if is_due:
             listing = disk.list_files()
@@ -206,7 +214,8 @@ class Watcher:
         return self.tracker.list_declared(self._disk.journal.saves.keys() - {self.name}, self.name)
 
     def _shorten_report(self, report: Save) -> Save:
-        shorten, observed_step = self._disk.shorten, report.observed_step
+        shorten = self._disk.shorten
+        observed_step = report.observed_step
         if observed_step is not None:  # The next training may count from the beginning.
             highest = max(self.activity.steps, default=observed_step)
             observed_step = observed_step if observed_step <= highest else highest - 1
@@ -223,7 +232,8 @@ class Watcher:
 
         Files from before the attempt are not the job's.
         """
-        disk, roots = self._disk, set(self._disk.journal.roots)
+        disk = self._disk
+        roots = set(self._disk.journal.roots)
         directories = activity.directories
         if not directories and self.orders.root and not self._config.checkpoint_directory:
             directories = (self.orders.root,)
@@ -245,7 +255,9 @@ class Watcher:
 
     def _update_journal(self, reports: Sequence[Save], declared: Sequence[str]) -> None:
         """Record what a restart must know if the attempt ends now."""
-        journal, tracker, activity = self._disk.journal, self.tracker, self.activity
+        journal = self._disk.journal
+        tracker = self.tracker
+        activity = self.activity
         for path, save in list(journal.saves.items()):
             if not os.path.lexists(path):
                 del journal.saves[path]
@@ -297,13 +309,17 @@ class Watcher:
 
     def look(self, orders: Orders) -> View:
         is_probing = orders.probes != self.orders.probes and self._config.nodes > 1
-        self.orders, self.heard_at, self.is_asked = orders, self._clock(), False
+        self.orders = orders
+        self.heard_at = self._clock()
+        self.is_asked = False
         if is_probing:
             self.view = replace(self.view, volume=None)
         return self.view
 
     def offer(self, proposal: Proposal) -> Offer | None:
-        disk, save, self.is_asked = self._disk, proposal.save, True
+        disk = self._disk
+        save = proposal.save
+        self.is_asked = True
         with disk.access():
             if self.processes is None:
                 return None
@@ -351,7 +367,8 @@ class Watcher:
             return candidate.part is not None
 
     def _conclude(self, candidate: _Candidate) -> None:
-        journal, part = self._disk.journal, candidate.part
+        journal = self._disk.journal
+        part = candidate.part
         self._handled = tuple(save for save in self.activity.saves if save in (*self._handled, *candidate.reports))
         self.candidate = None
         if part is None:
@@ -359,12 +376,19 @@ class Watcher:
             return
         self.tracker.accept(candidate.files)
         self._holdings.add(part)
-        self.newest, self.name = part, part.name and str(Path(part.root, part.name))
-        self.stages, self._kept, self._digests = candidate.stages, candidate.kept, part.digests
+        self.newest = part
+        self.name = part.name and str(Path(part.root, part.name))
+        self.stages = candidate.stages
+        self._kept = candidate.kept
+        self._digests = part.digests
         self._update = candidate.files
         journal.saves = {str(Path(part.root, name)): save for name, save in part.saves.items()}
-        journal.newest, journal.is_refilled, journal.unused, journal.doubtful = part.checkpoint, False, set(), set()
-        place, reason = self.name or part.root, candidate.proposal.save.reason
+        journal.newest = part.checkpoint
+        journal.is_refilled = False
+        journal.unused = set()
+        journal.doubtful = set()
+        place = self.name or part.root
+        reason = candidate.proposal.save.reason
         logger.info("found checkpoint %s in %s, because %s", part.checkpoint, place, reason)
 
     # --- The parts of a checkpoint ---
@@ -389,7 +413,8 @@ class Watcher:
 
     def _assign_to_stage(self, proposal: Proposal) -> dict[str, TrainingStage]:
         """Return all stages so far, with a declared save as the newest checkpoint of the last one."""
-        name, begun = self._disk.expand(proposal.save.name), self.activity.stages or proposal.stages
+        name = self._disk.expand(proposal.save.name)
+        begun = self.activity.stages or proposal.stages
         stages = dict(self.stages)
         for stage in begun:
             known = stages.get(stage.identity, dataclasses.replace(stage, checkpoint=None, step=stage.offset))
@@ -407,7 +432,8 @@ class Watcher:
 
     def _collect_digests(self, proposal: Proposal, files: dict[str, FileEntry]) -> tuple[Digest, ...]:
         """Return the digests of this save, and those of the last older ones that a plain loop might load instead."""
-        step, reports = proposal.checkpoint.step, self._list_reports()
+        step = proposal.checkpoint.step
+        reports = self._list_reports()
         digests = [dataclasses.replace(digest, step=step) for save, digest in self.activity.digests if save in reports]
         present = {entry.step for entry in files.values()} & {digest.step for digest in self._digests}
         if proposal.save.kind is not SaveKind.FRAMEWORK:
@@ -415,7 +441,9 @@ class Watcher:
         return tuple(digests)
 
     def _describe_part(self, candidate: _Candidate, files: dict[str, FileEntry]) -> CheckpointPart:
-        disk, proposal, save = self._disk, candidate.proposal, candidate.proposal.save
+        disk = self._disk
+        proposal = candidate.proposal
+        save = candidate.proposal.save
         assert save.kind is not None
         saved = {
             path: entry.version.modified_ns for path, entry in candidate.files.items() if entry.role is FileRole.SAVE
@@ -475,7 +503,8 @@ class Watcher:
                 return None
             files = self._drop_replaced_saves(files, [self.name or base.root, *self._kept])
             files = {path: entry for path, entry in files.items() if path not in self._disk.journal.doubtful}
-            before, self._update = self._update, files
+            before = self._update
+            self._update = files
             if _list_versions(files) == _list_versions(before):
                 return None
             named = {path.removeprefix(f"{base.root}/"): files[path] for path in sorted(files)}
@@ -489,7 +518,8 @@ class Watcher:
 
         One pod lists a shared volume.
         """
-        disk, workspace = self._disk, self._config.working_directory
+        disk = self._disk
+        workspace = self._config.working_directory
         roots = frozenset(map(Path, disk.journal.roots))
         if not roots or self.members[0] != self.slot:
             return SourceOutputs({}, roots)
@@ -498,7 +528,8 @@ class Watcher:
             if workspace is not None and root.is_relative_to(Path(workspace).resolve()):
                 files |= disk.list_below(str(root))  # The uploader leaves out the inputs.
         saves = {path: save for path, save in disk.journal.saves.items() if save.kind >= SaveKind.DECLARED}
-        outputs, base = {}, os.path.commonpath(list(roots))
+        outputs = {}
+        base = os.path.commonpath(list(roots))
         for path, version in files.items():
             save = find_container(path.rpartition("/")[0], saves)
             is_in_checkpoint = save is not None and version.modified_ns <= saves[save].modified_ns
@@ -511,7 +542,8 @@ class Watcher:
         with self._disk.access():
             if self.processes is None:
                 return
-            self.processes, self._disk.owned = None, set(self.tracker.files)
+            self.processes = None
+            self._disk.owned = set(self.tracker.files)
             has_done_nothing = not self.tracker.has_written and not self.activity.steps and self.newest is None
             if has_done_nothing and not any(version.size_bytes for version in self.tracker.scan.listing.values()):
                 # The script may have refused the empty files of an earlier attempt.

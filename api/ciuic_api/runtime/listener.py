@@ -36,22 +36,26 @@ Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 REQUEST_SECONDS = 15.0
 """An anonymous connection is closed after this long, whether it is in the handshake, sending or receiving."""
-GRACE_SECONDS, FEW_CONNECTIONS = 2.0, 4
+GRACE_SECONDS = 2.0
+FEW_CONNECTIONS = 4
 """A connection is not displaced in its first seconds, unless the port is full and its source has more than a few."""
 BURST_SECONDS = 8.0
 """An idle source saves up the connections that its rate allows in this time."""
 BYTES_PER_CONNECTION = 400 * 1024
 """For the rate of a source, receiving this much counts like one more connection."""
-TOTAL_RATE, OVERLOAD_FACTOR = 50.0, 10
+TOTAL_RATE = 50.0
+OVERLOAD_FACTOR = 10
 """While all sources of a port together open more connections per second, each one counts this many times."""
 MAX_SOURCES = 4096
 ACCEPT_BATCH = 64
 ACCEPT_PAUSE_SECONDS = 0.02
-TRUSTED_CONNECTION_BYTES, TENANT_BYTES = 4 * 1024**2, 64 * 1024**2
+TRUSTED_CONNECTION_BYTES = 4 * 1024**2
+TENANT_BYTES = 64 * 1024**2
 """These limit the data that has been received but not handled. Reading pauses long before a connection reaches its
 limit."""
 TENANT_CONNECTIONS = 16_384
-SILENCE_CHECK_SECONDS, MAX_SILENT_CHECKS = 5.0, 10
+SILENCE_CHECK_SECONDS = 5.0
+MAX_SILENT_CHECKS = 10
 """A trusted connection is dead after 50 s without data. Counting checks keeps a pause of the operator from being
 counted."""
 _CLIENT_ERRORS = (ConnectionError, TimeoutError, ssl.SSLError, HttpProcessingError, web.RequestPayloadError)
@@ -182,7 +186,8 @@ class Listener:
         family = socket.AF_INET6 if is_dual or ":" in (host or "") else socket.AF_INET
         self._socket = socket.create_server((host or "", port), family=family, backlog=4096, dualstack_ipv6=is_dual)
         self._socket.setblocking(False)
-        self._server, self._tls = web.Server(self._handle), tls
+        self._server = web.Server(self._handle)
+        self._tls = tls
         self._resume_accepting()
         self._close_silent_connections()
         bound_port: int = self._socket.getsockname()[1]
@@ -318,7 +323,8 @@ class Listener:
             return False
         self.forget(connection)
         connection.owner = self._tenants[tenant] = owner
-        connection.is_trusted, connection.buffered_bytes = True, 0
+        connection.is_trusted = True
+        connection.buffered_bytes = 0
         owner.connections[connection] = None
         if refunds_rate:
             connection.rate.consume(-connection.tokens)
@@ -347,7 +353,8 @@ class Listener:
 
     def forget(self, connection: Connection) -> None:
         """Stop counting a connection for its owner."""
-        owner, connection.owner = connection.owner, None
+        owner = connection.owner
+        connection.owner = None
         if owner is None:
             return
         connection.deadline.cancel()

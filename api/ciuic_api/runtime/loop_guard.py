@@ -56,11 +56,13 @@ class LoopGuard:
         used_seconds = time.thread_time() - self._cpu_seconds_at_tick
         if used_seconds > self._limit_seconds and not self._is_reported:
             self._report(f"The event loop was blocked by {used_seconds:.1f} s of computing.\n")
-        self._cpu_seconds_at_tick, self._is_reported = time.thread_time(), False
+        self._cpu_seconds_at_tick = time.thread_time()
+        self._is_reported = False
         self._loop.call_later(self._interval_seconds, self._tick)
 
     def _sample(self) -> None:
-        previous_cpu_seconds, sleeping_samples = 0.0, 0
+        previous_cpu_seconds = 0.0
+        sleeping_samples = 0
         while not self._stopped.wait(self._interval_seconds) and not self._loop.is_closed():
             try:
                 cpu_seconds = time.clock_gettime(self._cpu_clock)

@@ -63,7 +63,8 @@ def _find_requested_topology(request: Request) -> Topology | None:
 
 def find_scheduling_errors(request: Request) -> Iterator[str]:
     """Yield an error for each scheduling setting that would have no effect."""
-    selected, topology = select_schedulers(request), _find_requested_topology(request)
+    selected = select_schedulers(request)
+    topology = _find_requested_topology(request)
     if request.queue is not None and all(scheduler.get_queue(request) != request.queue for scheduler in selected):
         advice = "; ".join(scheduler.queue_advice for scheduler in SCHEDULERS.values() if scheduler.queue_advice)
         yield f"spec.scheduling.queue is {request.queue}, but no scheduler of the job uses it; {advice}"

@@ -144,8 +144,10 @@ class Kueue(Scheduler[Workload]):
     # ---- Observation and decisions
 
     def read_group(self, body: Json, **identity: Any) -> Workload:
-        spec, status = body["spec"], body.get("status") or {}
-        assignment, priority = _get_assignment(status), spec.get("priorityClassRef", {})
+        spec = body["spec"]
+        status = body.get("status") or {}
+        assignment = _get_assignment(status)
+        priority = spec.get("priorityClassRef", {})
         ready = find_condition(status, "PodsReady") or find_condition(status, "PodsReady", "False")
         eviction = None
         if evicted := find_condition(status, "Evicted"):
@@ -308,10 +310,14 @@ def _list_assigned_nodes(topology: Json) -> Iterator[str]:
 async def _resolve_priority(context: Context) -> Json:
     """Return a Workload's priority fields from the job's label, its pods' class or the cluster's default class."""
     name = _get_priority_class(context.request)
-    source, resource, kind = f"the label {LABEL_PRIORITY_CLASS}", WORKLOAD_PRIORITY_CLASSES, "WorkloadPriorityClass"
+    source = f"the label {LABEL_PRIORITY_CLASS}"
+    resource = WORKLOAD_PRIORITY_CLASSES
+    kind = "WorkloadPriorityClass"
     if name is None:
         name = context.request.pod_spec.get("priorityClassName")
-        source, resource, kind = "podTemplate.spec.priorityClassName", PRIORITY_CLASSES, "PriorityClass"
+        source = "podTemplate.spec.priorityClassName"
+        resource = PRIORITY_CLASSES
+        kind = "PriorityClass"
     for item in await context.list_objects(resource):
         if item["metadata"]["name"] == name or (not name and item.get("globalDefault")):
             reference = {"group": resource.group, "kind": kind, "name": item["metadata"]["name"]}
@@ -341,7 +347,8 @@ def _describe_readiness(readiness: Readiness) -> tuple[bool, str, str]:
 def _build_release(status: Json, now: datetime) -> Json:
     """Build the status patch that frees the quota of an evicted Workload."""
     evicted = find_condition(status, "Evicted")
-    reason, message = evicted.get("reason", ""), evicted.get("message", "")
+    reason = evicted.get("reason", "")
+    message = evicted.get("message", "")
     past_seconds = status.get("accumulatedPastExecutionTimeSeconds", 0)
     if admitted_at := find_condition(status, "Admitted").get("lastTransitionTime"):
         past_seconds += max(0, int((now - datetime.fromisoformat(admitted_at)).total_seconds()))

@@ -39,7 +39,8 @@ class Volcano(Scheduler[Group]):
 
     def read_group(self, body: Json, **identity: Any) -> Group:
         unschedulable = find_condition(body.get("status") or {}, "Unschedulable")
-        size, demand = body["spec"].get("minMember", 0), normalize_amounts(body["spec"].get("minResources", {}))
+        size = body["spec"].get("minMember", 0)
+        demand = normalize_amounts(body["spec"].get("minResources", {}))
         return Group(size=size, demand=demand, message=unschedulable.get("message"), **identity)
 
     def describe_demand(self, pod_spec: Json, size: int) -> Json:
@@ -75,7 +76,8 @@ async def _require_tier(context: Context, name: str) -> None:
 
 
 def _build_size(context: Context) -> Json:
-    nodes, requests = context.request.nodes, _sum_requests(context.pod["spec"])
+    nodes = context.request.nodes
+    requests = _sum_requests(context.pod["spec"])
     totals = {name: f"{(amount * nodes).normalize():f}" for name, amount in requests.items()}
     return {"minMember": nodes, "minResources": totals}
 

@@ -46,7 +46,8 @@ def list_dataset_volumes(entries: Sequence[DatasetEntry], template: dict[str, An
     """Return the directories at which the operator must mount an emptyDir."""
     if not entries:
         return []
-    mounted, added = _list_mounts(template, has_code=has_code), [DATASETS_PATH]
+    mounted = _list_mounts(template, has_code=has_code)
+    added = [DATASETS_PATH]
     for directory in sorted(_get_directory(entry) for entry in entries):
         if not any(map(directory.is_relative_to, (*mounted, *added))):
             added.append(str(directory))
@@ -58,7 +59,8 @@ def find_dataset_errors(entries: Sequence[DatasetEntry], template: dict[str, Any
     mounts = _list_mounts(template, has_code=has_code)
     taken = [PurePosixPath(path) for path in mounts if not mounts[path] or path == names.WORKSPACE_PATH]
     for dataset in entries:
-        path, directory = PurePosixPath(dataset.path), _get_directory(dataset)
+        path = PurePosixPath(dataset.path)
+        directory = _get_directory(dataset)
         if not _SOURCE.fullmatch(dataset.source) or not re.fullmatch(r"/([^/].*)?", dataset.path) or ".." in path.parts:
             yield (
                 f"spec.datasets has the source {dataset.source!r:.200} and the path {dataset.path!r:.200};"

@@ -77,7 +77,8 @@ def _list_settings(field: str, value: Any) -> Iterator[tuple[str, list[str]]]:
 
 
 def _limit_size(items: Iterable[str]) -> tuple[str, ...]:
-    items, size = tuple(items), 0
+    items = tuple(items)
+    size = 0
     for index, item in enumerate(items):
         size += len(item) + len('"",')
         if size > MAX_FIELD_CHARACTERS:

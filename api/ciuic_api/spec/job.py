@@ -308,7 +308,8 @@ class JobSpec(Schema):
 
     @property
     def capabilities(self) -> Capabilities:
-        checkpoint, is_built_in = self.checkpoint, self.training is not None
+        checkpoint = self.checkpoint
+        is_built_in = self.training is not None
         return Capabilities(
             has_managed_loop=is_built_in,
             has_store=checkpoint is not None and checkpoint.path is not None,

@@ -256,7 +256,8 @@ def apply_class(job: Mapping[str, Any]) -> Json:
     settings = read_pinned_class(job).settings
     if not settings or find_size_error(job["spec"]):
         return dict(job)
-    spec, metadata = dict(job["spec"]), dict(job.get("metadata", {}))
+    spec = dict(job["spec"])
+    metadata = dict(job.get("metadata", {}))
     if "labels" in settings:
         metadata["labels"] = settings["labels"] | (metadata.get("labels") or {})
     if not spec.get("accelerator"):
@@ -291,7 +292,8 @@ def _merge_pod_settings(class_template: Json, spec: Json) -> Json:
         if container["name"] != CONTAINER:
             continue
         resources = container.get("resources", {})
-        requests, limits = resources.get("requests", {}), resources.get("limits", {})
+        requests = resources.get("requests", {})
+        limits = resources.get("limits", {})
         for name in requests.keys() & limits.keys():
             if parse_quantity(str(requests[name])) <= parse_quantity(str(limits[name])):
                 continue

@@ -94,7 +94,8 @@ def find_rule_errors(log_rules: Iterable[LogRule]) -> dict[str, str]:
 
 
 def _find_record_error(rule: LogRule) -> str | None:
-    subject, names = f"watchdog.logRules[].action of rule {rule.name} is Record", list_group_names(rule.pattern)
+    subject = f"watchdog.logRules[].action of rule {rule.name} is Record"
+    names = list_group_names(rule.pattern)
     if not names:
         return f"{subject}, but its pattern has no named group, such as (?P<loss>[0-9.]+)"
     if invalid := [name for name in names if not is_valid_name(name)]:

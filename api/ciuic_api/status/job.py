@@ -26,10 +26,13 @@ from .resume import MAX_QUARANTINED, RestartPreview, ResumeResult, ResumeStatus,
 from .saves import SaveRequest, SaveStatus
 from .waits import Stop, Wait
 
-MAX_LINEAGE_LINKS, RECENT_FAILURES = 16, 8
-MAX_REPAIRS, MAX_STATUS_METRICS = 1024, 12
+MAX_LINEAGE_LINKS = 16
+RECENT_FAILURES = 8
+MAX_REPAIRS = 1024
+MAX_STATUS_METRICS = 12
 MAX_UPLOADED_SLOTS = 4096
-MAX_EXCLUDED_NODES, MAX_SIGNALED_NODES = 8, 24
+MAX_EXCLUDED_NODES = 8
+MAX_SIGNALED_NODES = 24
 """These constants limit the lists in the status. The API server rejects the whole status if a list is too long."""
 MAX_FAILURE_HISTORY = 20
 """The failure history holds the RECENT_FAILURES newest failures plus older ones that still count toward a limit."""

@@ -5,7 +5,8 @@ from typing import Annotated
 from ciuic_api.schema import Schema, Truncated
 from ciuic_api.wire.preflight import Severity
 
-MAX_ENTRIES, MAX_TABLE_ROWS = 8, 24
+MAX_ENTRIES = 8
+MAX_TABLE_ROWS = 24
 
 Label = Annotated[str, Truncated(80)]
 

@@ -8,7 +8,9 @@ from ciuic_api.wire.lineage import CheckpointId
 
 from .problems import REMEDY_MAX
 
-CAUSE_MAX, HISTORY_CAUSE_MAX, START_CAUSE_MAX = 768, 300, 200
+CAUSE_MAX = 768
+HISTORY_CAUSE_MAX = 300
+START_CAUSE_MAX = 200
 COMMAND_MAX = 1024
 MAX_QUARANTINED = 8
 

@@ -34,7 +34,9 @@ class WaitKind(enum.StrEnum):
             raise TypeError(f"the wait {value} needs both a timeout and an escalation, or neither if it is open-ended")
         member = str.__new__(cls, value)
         member._value_ = value
-        member.subject, member.timeout_seconds, member.escalation = subject, timeout_seconds, escalation
+        member.subject = subject
+        member.timeout_seconds = timeout_seconds
+        member.escalation = escalation
         return member
 
     QUEUE = "Queue", "its turn in a queue", None, Escalation.NONE

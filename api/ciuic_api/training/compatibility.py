@@ -48,7 +48,8 @@ def describe_key_difference(stored_key: str, job_key: str) -> str:
         return str(error)
     messages = []
     for name in sorted({*stored, *current}):
-        old, new = stored.get(name, _UNSET), current.get(name, _UNSET)
+        old = stored.get(name, _UNSET)
+        new = current.get(name, _UNSET)
         if old != new:
             messages.append(f"{name} is {_format_value(old)} in the checkpoint and {_format_value(new)} in this job")
     if len(messages) > _MAX_DIFFERENCES:

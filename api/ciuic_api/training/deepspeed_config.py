@@ -139,7 +139,8 @@ class Scheduler(Block):
 
         `peak` is the rate after warmup.
         """
-        params, is_cosine = self.params, self.type is SchedulerType.WARMUP_COSINE
+        params = self.params
+        is_cosine = self.type is SchedulerType.WARMUP_COSINE
         iteration = step - 2  # DeepSpeed starts at -1, and advances the scheduler after each update.
         warmup = max(2.0, warmup)
         decay_steps = max(1.0, (params.total_num_steps or steps) - warmup)
@@ -296,7 +297,8 @@ class _Parser:
                 del zero[key]
                 self._ignored["only stage 3 partitions the weights"].append(f"zero_optimization.{key}")
         for key in ("offload_param", "offload_optimizer"):
-            offload, path = zero.get(key, {}), f"zero_optimization.{key}.nvme_path"
+            offload = zero.get(key, {})
+            path = f"zero_optimization.{key}.nvme_path"
             if offload.get("device") == OffloadDevice.NVME and "nvme_path" not in offload:
                 self._errors.append(f"{path} is missing (set it, for example to /cache, where spec.cache is mounted)")
             elif offload.get("device") != OffloadDevice.NVME and offload.pop("nvme_path", None):

@@ -24,7 +24,8 @@ def compute_overrides(training: "Training", world_size: int) -> dict[str, Any]:
     """Return the new values of the fields that the DeepSpeed configuration replaces."""
     config = training.deepspeed_config()
     settings = config.settings
-    optimizer, scheduler = settings.optimizer.params, settings.scheduler
+    optimizer = settings.optimizer.params
+    scheduler = settings.scheduler
     beta1, beta2 = optimizer.betas or (None, None)
     micro_batch_size, micro_steps = _resolve_batch(training, config, world_size)
     return _without_none(
@@ -98,7 +99,8 @@ def _resolve_precision(requested: Precision, settings: Settings) -> Precision:
 
 def _find_batch_conflicts(training: "Training", world_size: int) -> Iterator[str]:
     total = training.deepspeed_config().settings.train_batch_size
-    size, micro_steps = training.get_micro_batch_size(), training.get_micro_steps()
+    size = training.get_micro_batch_size()
+    micro_steps = training.get_micro_steps()
     if total is not None and total != size * micro_steps * world_size:
         yield (
             f"train_batch_size is {total}, but {size} samples x {micro_steps} micro-steps x {world_size} ranks is"
@@ -114,7 +116,8 @@ def _find_batch_conflicts(training: "Training", world_size: int) -> Iterator[str
 
 
 def _find_precision_conflicts(training: "Training") -> Iterator[str]:
-    settings, precision = training.deepspeed_config().settings, training.precision
+    settings = training.deepspeed_config().settings
+    precision = training.precision
     if settings.fp16.enabled and (settings.bf16.enabled or settings.fp8.enabled):
         yield "fp16.enabled cannot be combined with bf16.enabled or fp8.enabled (disable one of them)"
     if settings.fp16.enabled is False and precision is Precision.FP16:

@@ -44,7 +44,8 @@ AUTO_MEMORY_FRACTION = 0.8
 fragmentation."""
 MIN_AUTO_SEQUENCE_LENGTH = 512
 """The shortest sequence length that is suggested, or selected by `Auto`, to save memory."""
-HOST, DISK = {"device": "cpu"}, {"device": "nvme", "nvme_path": "/cache"}
+HOST = {"device": "cpu"}
+DISK = {"device": "nvme", "nvme_path": "/cache"}
 OFFLOADS: tuple[dict[str, dict[str, str]], ...] = (
     {},
     {"offload_optimizer": HOST},
@@ -181,7 +182,8 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
         weights += model.parameters // zero.zero_hpz_partition_size * element_bytes
     trainable = training.count_trainable_parameters(model.parameters)
     trained_share = math.ceil(trainable / world_size)
-    gradients, optimizer = trained_share * GRADIENT_BYTES, trained_share * STATE_BYTES
+    gradients = trained_share * GRADIENT_BYTES
+    optimizer = trained_share * STATE_BYTES
 
     # Offloading moves it away from the device. NVMe offload also stages weights and gradients on the host.
     on_host = on_disk = 0
@@ -245,9 +247,11 @@ def _estimate_pass_bytes(training: "Training", element_bytes: int, *, has_mask: 
     if tokens * model.vocabulary_size > MAX_LOGITS_PER_CHUNK:
         loss += embedding * GRADIENT_BYTES  # The head's gradient is summed over the chunks in fp32.
     if layer + 2 * element_bytes * model.layer_parameters > loss + 2 * element_bytes * embedding:
-        peak, peak_parameters = layer, model.layer_parameters
+        peak = layer
+        peak_parameters = model.layer_parameters
     else:
-        peak, peak_parameters = loss, embedding
+        peak = loss
+        peak_parameters = embedding
 
     gathered = 0
     if training.lora is None:  # The weights have gradients.
@@ -296,7 +300,8 @@ def split_samples(total: int, weights: Sequence[int]) -> tuple[int, ...]:
     """The ranks whose proportional share is less than one sample."""
     while True:
         others = [rank for rank in range(len(weights)) if rank not in clamped]
-        rest, total_weight = total - len(clamped), sum(weights[rank] for rank in others)
+        rest = total - len(clamped)
+        total_weight = sum(weights[rank] for rank in others)
         below_one = {rank for rank in others if rest * weights[rank] < total_weight}
         if not below_one:
             break
@@ -371,7 +376,8 @@ def suggest_remedies(training: "Training", world_size: int, budget: MemoryBudget
     is_off = training.activation_checkpointing is ActivationCheckpointing.DISABLED
     if is_off and _fits(_with_checkpointing(training, ActivationCheckpointing.ALWAYS), world_size, budget):
         suggestions.append("activationCheckpointing: Auto")
-    samples, length = training.get_micro_batch_size(), training.get_sequence_length()
+    samples = training.get_micro_batch_size()
+    length = training.get_sequence_length()
     while samples > 1 and not _fits(sized(samples, length), world_size, budget):
         samples //= 2
     while length > MIN_AUTO_SEQUENCE_LENGTH and not _fits(sized(samples, length), world_size, budget):

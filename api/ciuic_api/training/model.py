@@ -66,7 +66,8 @@ class Architecture:
         attention = self.num_attention_heads * (3 * head + 3 * self.v_head_dim) + 4 * self.hidden_size
         expert = 3 * self.moe_intermediate_size
         mixture = self.num_experts_per_tok * (expert + self.hidden_size) + self.n_shared_experts * expert
-        has_mixture, has_dense = self.num_hidden_layers > self.first_k_dense_replace, self.first_k_dense_replace > 0
+        has_mixture = self.num_hidden_layers > self.first_k_dense_replace
+        has_dense = self.first_k_dense_replace > 0
         dense_parameters, mixture_parameters = self._layer_parameters()
         if expert_parallel > 1:
             experts = self.n_routed_experts * 3 * self.hidden_size * self.moe_intermediate_size
@@ -253,8 +254,10 @@ class TransformersConfig(Schema):
 
         Returns None for other models, or if a size is not stated.
         """
-        fields, width = self.model_extra or {}, self.hidden_size
-        heads, shared_heads = self.get_size("num_attention_heads"), self.get_size("num_key_value_heads")
+        fields = self.model_extra or {}
+        width = self.hidden_size
+        heads = self.get_size("num_attention_heads")
+        shared_heads = self.get_size("num_key_value_heads")
         if not (self.vocab_size and width and self.num_hidden_layers and heads and shared_heads):
             return None
         head = self.get_size("head_dim")
@@ -451,7 +454,8 @@ class Model(Schema):
         They are not part of the spec.
         """
         counted = self.model_copy()
-        counted._parameters, counted._trainable_parameters = parameters, trainable
+        counted._parameters = parameters
+        counted._trainable_parameters = trainable
         return counted
 
     @property

@@ -81,7 +81,8 @@ def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: 
     if layout.buffers == BUFFERS and not layout.is_on_disk:
         return None
     wanted_bytes = count_buffers(BUFFERS if layout.buffers else MIN_BUFFERS, has_peer=space.has_peer) * shard_bytes
-    causes, remedies = [], []
+    causes = []
+    remedies = []
     if free_bytes is not None and free_bytes < wanted_bytes:
         causes.append(f"training leaves {format_bytes(free_bytes)} of host memory")
         remedies.append("give the pods more memory")

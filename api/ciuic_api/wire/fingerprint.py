@@ -21,7 +21,8 @@ def describe_differences(stored: Fingerprint, current: Fingerprint) -> tuple[str
     for field, new in current.items():
         old = stored.get(field, new)[:MAX_COMPARED_ITEMS]
         for operation, old_start, old_end, new_start, new_end in SequenceMatcher(None, old, new, False).get_opcodes():
-            removed, added = _quote(old[old_start:old_end]), _quote(new[new_start:new_end])
+            removed = _quote(old[old_start:old_end])
+            added = _quote(new[new_start:new_end])
             if operation == "replace":
                 differences.append(f"{field}: {removed} is now {added}")
             elif operation == "delete":

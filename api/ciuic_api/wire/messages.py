@@ -53,7 +53,8 @@ MAX_INSPECTED_PROCESSES = 24
 MAX_REPORT_BYTES = 256 * 1024
 MAX_DIRECTIVE_BYTES = 8 * 1024**2
 """A directive can name a peer for each of 4,096 slots."""
-MAX_OUTPUT_LINES, MAX_OUTPUT_LINE_CHARACTERS = 50, 300
+MAX_OUTPUT_LINES = 50
+MAX_OUTPUT_LINE_CHARACTERS = 300
 """These limits apply to the output of one rank in a report."""
 
 
@@ -65,7 +66,8 @@ PEER_FAILED_EXIT_CODE = 76
 """The built-in trainer exits with this code when it cannot continue because another rank has failed."""
 CONFIGURATION_EXIT_CODE = 78
 """The built-in trainer exits with this code when only a change of the job's spec or inputs can help."""
-USAGE_ERROR, MISSING_COMMAND = "UsageError", "CommandNotFound"
+USAGE_ERROR = "UsageError"
+MISSING_COMMAND = "CommandNotFound"
 """The values of `AgentFailure.error_type` for the two errors that are not exceptions."""
 UNKNOWN_SIGNAL_EXIT_CODE = -128
 """A rank has this code if its worker ended without exiting by itself, and a shell has discarded the number of the

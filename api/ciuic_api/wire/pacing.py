@@ -124,11 +124,13 @@ class ReportFilter:
 
     def select(self, report: Report, now: float, *, is_urgent: bool = False) -> Report | None:
         """Return the report with the time until the next keepalive, or None if it need not be sent."""
-        seconds, sent = self._choose_quiet_seconds(report), self.sent
+        seconds = self._choose_quiet_seconds(report)
+        sent = self.sent
         is_due = is_urgent or now - self.sent_at >= seconds - REPORT_INTERVAL_SECONDS / 2
         if not is_due and sent is not None and sent.quiet_seconds == seconds and not _has_changed(sent, report):
             return None
-        self.sent, self.sent_at = replace(report, quiet_seconds=seconds), now
+        self.sent = replace(report, quiet_seconds=seconds)
+        self.sent_at = now
         return self.sent
 
     def _choose_quiet_seconds(self, report: Report) -> float:

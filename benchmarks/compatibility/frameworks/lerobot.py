@@ -32,7 +32,8 @@ RESUME_ARGUMENTS = ["--resume=true", f"--config_path={OUTPUT}/run/checkpoints/la
 
 
 def prepare(directory: Path) -> Program:
-    venv, dataset = environments.install("lerobot", "3.12"), directory / "dataset"
+    venv = environments.install("lerobot", "3.12")
+    dataset = directory / "dataset"
     subprocess.run([venv / "bin/python", "-c", WRITE_DATASET, dataset], check=True)
     spec = {
         "command": ["accelerate", "launch", "-m", "lerobot.scripts.lerobot_train"],

@@ -36,7 +36,9 @@ def parse_losses(log: str) -> Iterator[tuple[int, list[float]]]:
 
 
 def prepare(directory: Path) -> Program:
-    venv, model, dataset = environments.install("litgpt"), directory / "model", directory / "dataset.json"
+    venv = environments.install("litgpt")
+    model = directory / "model"
+    dataset = directory / "dataset.json"
     inputs.write_tokenizer(model, tokenizer_class="Qwen2Tokenizer")
     subprocess.run([venv / "bin/python", "-c", WRITE_MODEL, model], check=True)
     dataset.write_text(

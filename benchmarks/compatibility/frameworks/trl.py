@@ -28,7 +28,8 @@ def prepare(directory: Path) -> Program:
 def prepare_moe(directory: Path) -> Program:
     """Train all weights of a model whose experts have other names in its checkpoints than in memory."""
     spec, _ = read_example("trl", *inputs.TRAINER_ARGUMENTS, "--use_peft=false", "--learning_rate=0.01")
-    venv, variables = environments.install("trl"), inputs.write_inputs(directory)
+    venv = environments.install("trl")
+    variables = inputs.write_inputs(directory)
     subprocess.run([venv / "bin/python", "-c", WRITE_MOE_MODEL, variables["MODEL"]], check=True)
     return Program(spec=spec, venv=venv, variables=variables)
 

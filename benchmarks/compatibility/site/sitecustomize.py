@@ -43,7 +43,8 @@ def is_stopping() -> bool:
 
 
 def on_step(writer: Any, step: int, *, loss: float | None = None, **_: Any) -> None:
-    record, plan = writer.current, read_plan()
+    record = writer.current
+    plan = read_plan()
     if loss is not None:
         entry = {"attempt": record.attempt, "rank": os.environ.get("RANK"), "step": step, "loss": loss}
         with (CONTROL / "losses.jsonl").open("a") as file:

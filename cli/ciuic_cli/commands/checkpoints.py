@@ -70,7 +70,8 @@ def save_checkpoint(
 
 def _wait_for_save(cluster: Cluster, name: str, request_id: str, timeout_seconds: int) -> SaveRequest:
     """Return a request once it has ended. A later one from another user replaces it, and serves the same purpose."""
-    deadline, operator = time.monotonic() + timeout_seconds, OperatorMonitor(cluster)
+    deadline = time.monotonic() + timeout_seconds
+    operator = OperatorMonitor(cluster)
     while time.monotonic() < deadline:
         operator.report_change()
         job = cluster.get_job(name)
@@ -94,7 +95,8 @@ def list_checkpoints(
     location = run_options.locate(cluster, name)
     with open_repository(cluster, location) as repository:
         entries = checkpoints.list_checkpoints(repository)
-        outputs, sizes = repository.list_outputs(), repository.measure_directories()
+        outputs = repository.list_outputs()
+        sizes = repository.measure_directories()
     if output is not OutputFormat.TABLE:
         listing = {"run": location.uri, "checkpoints": entries, "outputs": outputs, "storedBytes": sizes}
         print_data(listing, output)
@@ -175,9 +177,11 @@ def export_checkpoint(
     if not re.fullmatch(CHECKPOINT_URI_PATTERN, destination) or not is_plain_path(directory.rstrip("/")):
         raise ClientError(f"the destination is {destination!r}; use pvc://CLAIM/DIRECTORY or s3://BUCKET/PREFIX")
     requested = parse_checkpoint(step)
-    arguments, claims = [destination, f"--checkpoint={requested}"], {}
+    arguments = [destination, f"--checkpoint={requested}"]
+    claims = {}
     if destination.startswith(PVC_SCHEME):
-        arguments[0], claims = f"{EXPORT_MOUNT_PATH}/{directory}", {EXPORT_MOUNT_PATH: volume}
+        arguments[0] = f"{EXPORT_MOUNT_PATH}/{directory}"
+        claims = {EXPORT_MOUNT_PATH: volume}
     values = {"dtype": dtype, "data": data, "pretrained": pretrained}
     model_options = [f"--{option}={value}" for option, value in values.items() if value]
     if adapter:
@@ -190,7 +194,8 @@ def export_checkpoint(
         manifest = select_checkpoint(repository, requested)
     program: tuple[str, ...] = (*STORE_COMMAND, "export")
     if manifest.compatibility_key:  # Only the built-in trainer has one.
-        program, image = MODEL_EXPORT_COMMAND, image or read_published(cluster, names.ANNOTATION_TRAINER_IMAGE)
+        program = MODEL_EXPORT_COMMAND
+        image = image or read_published(cluster, names.ANNOTATION_TRAINER_IMAGE)
     elif model_options or image:
         raise ClientError(
             "a custom script's files are exported unchanged; remove --dtype, --data, --pretrained, --adapter,"
@@ -235,10 +240,12 @@ def pin_checkpoint(
     cluster_options: ClusterOptions,
 ) -> None:
     """Keep a checkpoint, whatever checkpoint.keep says."""
-    requested, user = parse_checkpoint(step), None
+    requested = parse_checkpoint(step)
+    user = None
     with suppress(KeyError, OSError):  # A user in a container may have no name.
         user = getpass.getuser()
-    expires, expiry = None, "it is unpinned"
+    expires = None
+    expiry = "it is unpinned"
     if days:
         expires = datetime.now(UTC) + timedelta(days=days)
         expiry = f"{expires:%Y-%m-%dT%H:%M:%SZ}"
@@ -293,7 +300,9 @@ def prune_run(
     """Show or delete the checkpoints that are no longer needed. The newest two and the pinned ones always stay."""
     cluster = cluster_options.connect()
     location = run_options.locate(cluster, name)
-    job, policy, status = checkpoints.find_last_job(cluster, location), spec.RetentionPolicy(), None
+    job = checkpoints.find_last_job(cluster, location)
+    policy = spec.RetentionPolicy()
+    status = None
     if job is not None:
         policy = spec.RetentionPolicy.model_validate(job["spec"].get("checkpoint", {}).get("keep") or {})
         status = read_status(job)

@@ -89,7 +89,9 @@ def _parse_age(text: str) -> timedelta:
 
 
 def _delete_job(cluster: Cluster, body: Json) -> None:
-    name, job, location = body["metadata"]["name"], summarize_job(body), RunLocation.from_job(body)
+    name = body["metadata"]["name"]
+    job = summarize_job(body)
+    location = RunLocation.from_job(body)
     Job(cluster, name).delete()
     out.print(f"Deleted job {name}.")
     if location is None:
@@ -166,8 +168,10 @@ def _purge_old_runs(cluster: Cluster, settings: Json, age: timedelta, *, is_conf
     base = locate_deleted_run(cluster, "", settings | {"run": cluster.namespace})
     if base is None:
         raise ClientError(f"namespace {cluster.namespace} has no default store; name one with --store")
-    cluster_uid, jobs = read_published(cluster, names.ANNOTATION_CLUSTER), cluster.list_jobs()
-    existing, cutoff = {job["metadata"]["uid"] for job in jobs}, datetime.now(UTC) - age
+    cluster_uid = read_published(cluster, names.ANNOTATION_CLUSTER)
+    jobs = cluster.list_jobs()
+    existing = {job["metadata"]["uid"] for job in jobs}
+    cutoff = datetime.now(UTC) - age
     with open_run_store(cluster, base) as store:
         plans = []
         for location, owner in list_owned_runs(store, base, cluster_uid):
@@ -209,7 +213,8 @@ def _format_size(objects: Sequence[ObjectInfo]) -> str:
 
 
 def _print_plan(plan: PurgePlan) -> None:
-    parts, job = plan.parts, plan.summary
+    parts = plan.parts
+    job = plan.summary
     if job is not None and 0 < job.created <= time.time():  # Tenants can write the summary.
         created = datetime.fromtimestamp(job.created, UTC)
         result = "completed" if job.state == State.COMPLETE else "not completed"
@@ -245,7 +250,8 @@ def _confirm(subject: str, is_confirmed: bool) -> None:
 
 def _purge(cluster: Cluster, store: Store, confirmed: PurgePlan) -> None:
     """Wait until nothing writes to a run, check it again and delete it. Raises ClientError or StoreError."""
-    location, owner = confirmed.location, confirmed.owner
+    location = confirmed.location
+    owner = confirmed.owner
     _wait_for_pods(cluster, owner.uid)
     jobs = cluster.list_jobs()
     # The pods have written their last files, and one of them may have served the store.
@@ -259,8 +265,10 @@ def _purge(cluster: Cluster, store: Store, confirmed: PurgePlan) -> None:
 
 
 def _wait_for_pods(cluster: Cluster, job_uid: str) -> None:
-    deadline, is_reported = time.monotonic() + EXIT_TIMEOUT_SECONDS, False
-    path, selector = f"/api/v1/namespaces/{cluster.namespace}/pods", f"{names.LABEL_JOB_UID}={job_uid}"
+    deadline = time.monotonic() + EXIT_TIMEOUT_SECONDS
+    is_reported = False
+    path = f"/api/v1/namespaces/{cluster.namespace}/pods"
+    selector = f"{names.LABEL_JOB_UID}={job_uid}"
     while True:
         pods = [
             pod for pod in cluster.list_objects(path, selector) if pod["status"]["phase"] not in ("Succeeded", "Failed")

@@ -144,8 +144,11 @@ def format_members(noun: str, numbers: Sequence[int]) -> str:
 
 def render_diagnostics(diagnostics: Diagnostics, nodes: int) -> Group:
     """Render what the pods collected for an incident. `nodes` is the job's total number of pods."""
-    incident, evidence, slots = diagnostics.incident, diagnostics.evidence, diagnostics.pods
-    ranks, source = list_ranks(slots), diagnostics.uri or "the operator's summary"
+    incident = diagnostics.incident
+    evidence = diagnostics.evidence
+    slots = diagnostics.pods
+    ranks = list_ranks(slots)
+    source = diagnostics.uri or "the operator's summary"
     parts: list[Any] = [
         Text.assemble((incident.reason, "red"), f", attempt {incident.attempt}: {incident.problem.get('cause', '')}"),
         Text(f"Diagnostics from {format_count(evidence.pods, 'pod')}: {source}", "dim"),
@@ -185,7 +188,8 @@ def _render_pods(slots: Sequence[Json]) -> list[Any]:
 
 
 def _render_stack_group(group: StackGroup, *, suspect: int | None = None, of_children: bool = False) -> list[Any]:
-    ranks, state = sorted({*group.ranks}), STATES.get(group.process_state, group.process_state or "exited")
+    ranks = sorted({*group.ranks})
+    state = STATES.get(group.process_state, group.process_state or "exited")
     subject = format_members("rank", ranks)
     if of_children:
         noun = "process" if len(group.ranks) == 1 else "processes"

@@ -27,7 +27,8 @@ def run_doctor(
     cluster = cluster_options.connect()
     checks = list(check_installation(cluster))
     job = cluster.get_job(name) if name is not None else {}
-    status, preflight = job.get("status") or {}, read_preflight(job)
+    status = job.get("status") or {}
+    preflight = read_preflight(job)
     if output is OutputFormat.TABLE:
         out.print(render_section("Installation", ("CHECK", "RESULT", "DETAILS"), checks))
         if name is not None:
@@ -52,7 +53,8 @@ def show_version(
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Show the versions of this plugin and of the operator."""
-    version, operators = metadata.version("deepseekjob"), []
+    version = metadata.version("deepseekjob")
+    operators = []
     if not client:
         try:
             operators = list_operators(kube.connect(kubeconfig, context, None))

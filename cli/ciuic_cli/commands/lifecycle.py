@@ -86,7 +86,8 @@ def stop_jobs(
     newest checkpoint. --selector skips the jobs that have already finished.
     """
     jobs = _select_unfinished(cluster_options.create_client(), names, selector)
-    stopping, started_at = apply_to_jobs(jobs, Job.stop), time.monotonic()  # All jobs save at the same time.
+    stopping = apply_to_jobs(jobs, Job.stop)
+    started_at = time.monotonic()  # All jobs save at the same time.
 
     def report(job: Job) -> None:
         if timeout_seconds:
@@ -251,7 +252,8 @@ def _choose_checkpoint(cluster: Cluster, body: Json, job: JobSummary, step: int)
 
     Without a store, only the pods know their checkpoints.
     """
-    location, newest = RunLocation.from_job(body), job.last_checkpoint
+    location = RunLocation.from_job(body)
+    newest = job.last_checkpoint
     if newest is not None and newest.step == step:
         return RestartOptions(step=step, attempt=newest.attempt)
     if location is None:
@@ -280,14 +282,17 @@ def _wait_for_resume(cluster: Cluster, before: JobSummary, timeout_seconds: int)
     """
     print_hint("Waiting for the resume. Ctrl+C ends the wait, and the job still restarts.")
     jobs = Job(cluster, before.name).poll(timeout_seconds, "resumed")
-    printed, resume, since = before.message, before.resume, 0.0
+    printed = before.message
+    resume = before.resume
+    since = 0.0
     while True:
         job = summarize_job(next(jobs))
         for failure in job.failure_history:
             if failure.attempt > before.attempt:
                 raise ClientError(f"{job.name} failed after the restart ({failure.reason}). {failure.cause}")
         if job.resume != resume:
-            resume, since = job.resume, time.monotonic()
+            resume = job.resume
+            since = time.monotonic()
         has_ended = job.is_finished or job.state == State.SUSPENDED
         if resume is not None and resume.attempt > before.attempt and resume.outcome is not ResumeOutcome.PENDING:
             is_final = has_ended or resume.outcome is ResumeOutcome.VERIFIED
@@ -381,7 +386,8 @@ def avoid_node(
 
 def _allow_node(cluster: Cluster, job: Json, node: str) -> None:
     """Remove the user's exclusion of a node, and report if the operator still excludes it."""
-    name, nodes = job["metadata"]["name"], get_manual_exclusions(job)
+    name = job["metadata"]["name"]
+    nodes = get_manual_exclusions(job)
     automatic = describe_excluded_nodes(read_status(job)).get(node)
     if node in nodes:
         cluster.set_excluded_nodes(job, [other for other in nodes if other != node])

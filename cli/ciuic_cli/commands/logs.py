@@ -40,7 +40,8 @@ def show_logs(
     `--rank failed` shows only the attempt that failed, unless you add `--attempt` or `--follow`.
     """
     job = Job(cluster_options.connect(), name, run_options.build_settings())
-    printer, polls = LinePrinter(timestamps=timestamps, records=json), deque[JobSummary](maxlen=1)
+    printer = LinePrinter(timestamps=timestamps, records=json)
+    polls = deque[JobSummary](maxlen=1)
     reporter = ProgressReporter(job.format_command("stop"))
 
     def report(status: JobSummary) -> None:
@@ -96,9 +97,11 @@ class LinePrinter:
             self._keep_bar()
             out.print(Text(f"--- Attempt {line.attempt}, {_format_time(line.time)} ---", style="bold"), soft_wrap=True)
         if line.rank is None:
-            prefix, color = f"[pod {line.slot}] ", "dim"
+            prefix = f"[pod {line.slot}] "
+            color = "dim"
         else:
-            prefix, color = f"[rank {line.rank}] ", RANK_COLORS[line.rank % len(RANK_COLORS)]
+            prefix = f"[rank {line.rank}] "
+            color = RANK_COLORS[line.rank % len(RANK_COLORS)]
         stamp = f"{_format_time(line.time)} " if self._timestamps else ""
         if not out.is_terminal:
             print_line(f"{stamp}{prefix}{line.text}")

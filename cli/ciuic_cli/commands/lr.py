@@ -14,7 +14,8 @@ from deepseekjob.manifests import validation
 from deepseekjob.manifests.validation import read_file
 
 PLOT_POINTS = 240
-PLOT_COLUMNS, PLOT_ROWS = 78, 20
+PLOT_COLUMNS = 78
+PLOT_ROWS = 20
 
 
 def plot_learning_rate(

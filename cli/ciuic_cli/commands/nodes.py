@@ -53,7 +53,8 @@ def manage_nodes(
         raise ClientError(f"the node is missing; run `kubectl deepseek nodes {action} NODE`")
     if action is not Action.LIST and output is not OutputFormat.TABLE:
         raise ClientError(f"--output cannot be combined with {action}; remove it")
-    cluster, now = cluster_options.connect(), datetime.now(UTC).replace(microsecond=0)
+    cluster = cluster_options.connect()
+    now = datetime.now(UTC).replace(microsecond=0)
     namespace = cluster_options.namespace
     try:
         body = _read_record(cluster)

@@ -79,7 +79,8 @@ class RunOptions:
 def expand_option_groups(command: Callable[..., None]) -> Callable[..., None]:
     """Wrap a command, so that Typer sees the fields of its ClusterOptions and RunOptions parameters as separate
     options."""
-    groups, parameters = {}, list[inspect.Parameter]()
+    groups = {}
+    parameters = list[inspect.Parameter]()
     for name, parameter in inspect.signature(command).parameters.items():
         if parameter.annotation in (ClusterOptions, RunOptions):
             groups[name] = parameter.annotation

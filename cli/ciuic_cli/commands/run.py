@@ -243,11 +243,9 @@ def _print_plan(plan: JobPlan, output: OutputFormat) -> None:
 
 def _follow(job: Job) -> int:
     """Print the job's log and the changes of its state until it ends or the user detaches. Returns the exit code."""
-    operator, reporter, printer = (
-        OperatorMonitor(job.cluster),
-        ProgressReporter(job.format_command("stop")),
-        LinePrinter(),
-    )
+    operator = OperatorMonitor(job.cluster)
+    reporter = ProgressReporter(job.format_command("stop"))
+    printer = LinePrinter()
 
     def report(status: JobSummary) -> None:
         operator.report_change()

@@ -141,7 +141,8 @@ def _watch_live(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
     operator = OperatorMonitor(cluster)
 
     def render(job: JobSummary, cropped: bool) -> RenderableType:
-        view, warning = render_job(job, datetime.now(UTC), cluster.options, cropped=cropped), operator.check().warning
+        view = render_job(job, datetime.now(UTC), cluster.options, cropped=cropped)
+        warning = operator.check().warning
         if warning is None:
             return view
         return Group(Text(f"warning: {warning}", style="yellow"), view)

@@ -37,7 +37,8 @@ def create_console(**options: Any) -> Console:
     return _SafeConsole(highlight=False, markup=False, emoji=False, **options)
 
 
-out, err = create_console(), create_console(stderr=True)
+out = create_console()
+err = create_console(stderr=True)
 
 
 def print_line(text: str) -> None:

@@ -21,7 +21,8 @@ def suggest_for_job(job: JobSummary, options: str) -> dict[str, Json]:
 def suggest_for_incident(
     job: JobSummary, incident: Incident, incidents: Sequence[Incident], ranks: RankTable | None, options: str
 ) -> list[Json]:
-    outcome, target = find_outcome(incident, job), f"-n {job.namespace}{options}"
+    outcome = find_outcome(incident, job)
+    target = f"-n {job.namespace}{options}"
     node = incident.problem.get("node")
     steps: list[Json | None] = [{"kind": outcome}]
     if outcome is IncidentState.STALLED:

@@ -25,8 +25,11 @@ def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetim
     goodput = job.goodput
     if goodput is None or len(goodput.marks) < 2:
         return None
-    first, first_step, last = goodput.marks[0], goodput.marks[1], goodput.marks[-1]
-    productive, elapsed = last.productive_milliseconds / 1000, last.elapsed_milliseconds / 1000
+    first = goodput.marks[0]
+    first_step = goodput.marks[1]
+    last = goodput.marks[-1]
+    productive = last.productive_milliseconds / 1000
+    elapsed = last.elapsed_milliseconds / 1000
     is_training = job.state in (State.RUNNING, State.COMPLETE) and job.reason != Reason.NO_PROGRESS
     end = goodput.suspended_since or job.completion_time
     if not is_training:

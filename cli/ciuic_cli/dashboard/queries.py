@@ -33,7 +33,8 @@ from .runs import ID_SEPARATOR, Stores, describe_archived_run, describe_job_run
 
 POD_LOG_LINES = 4000
 """This many lines are read from a pod, whose ranks share one log."""
-MAX_LOG_LINES, MAX_LOG_LINE_CHARACTERS = 500, 2000
+MAX_LOG_LINES = 500
+MAX_LOG_LINE_CHARACTERS = 2000
 LINES_PER_PAGE = 2000
 
 
@@ -42,7 +43,8 @@ def list_jobs(cluster: Cluster, all_namespaces: bool = False) -> Json:
 
 
 def describe_job(cluster: Cluster, name: str) -> Json:
-    job, now = cluster.get_job(name), datetime.now(UTC)
+    job = cluster.get_job(name)
+    now = datetime.now(UTC)
     summary = summarize_job(job)
     incidents, records_error = read_incidents(cluster, job)
     table, _ = records.read_if_allowed(records.read_ranks, cluster, job)
@@ -160,14 +162,16 @@ def _find_run(stores: Stores, cluster: Cluster, run: str) -> tuple[RunLocation, 
 
 def _select_page(lines: Iterable[LogLine], page: str) -> Json:
     """Return a page by its number, or else the last one. Reading stops there, and only one page is held in memory."""
-    number, has_more = 1, False
+    number = 1
+    has_more = False
     shown: list[LogLine] = []
     for line in lines:
         if len(shown) == LINES_PER_PAGE:
             if str(number) == page:
                 has_more = True
                 break
-            number, shown = number + 1, []
+            number = number + 1
+            shown = []
         shown.append(line)
     return {"page": number, "has_more": has_more, "lines": [*map(_serialize_line, shown)]}
 

@@ -88,7 +88,8 @@ def _parse_templates(source: Spec, entrypoint: Sequence[str], notes: list[str]) 
     """Return the pod template of each replica type that has pods, with the master first and the commands rewritten."""
     templates = {}
     for role in sorted(source.pytorch_replica_specs, key=str.lower):
-        replica, path = source.pytorch_replica_specs[role], f"{REPLICAS}.{role}"
+        replica = source.pytorch_replica_specs[role]
+        path = f"{REPLICAS}.{role}"
         if role.lower() not in ("master", "worker"):
             raise ClientError(f"{path} is an unknown replica type; use Master or Worker")
         if not replica.replicas:
@@ -105,7 +106,8 @@ def _parse_templates(source: Spec, entrypoint: Sequence[str], notes: list[str]) 
         rewritten = rewrite_arguments(original, _find_world_size(source))
         if rewritten != original:
             notes.append("The command was changed to get its node rank, job size or master address from the operator.")
-        container["command"], container["args"] = rewritten[: len(command)], rewritten[len(command) :]
+        container["command"] = rewritten[: len(command)]
+        container["args"] = rewritten[len(command) :]
     if not templates:
         raise ClientError(f"{REPLICAS} has no replicas; add a Master or a Worker")
     return templates
@@ -152,7 +154,8 @@ def _find_world_size(source: Spec) -> int | None:
 
 def _extract_command(source: Spec, container: Json, ranks: int, notes: list[str]) -> Json:
     """Move the command from the container to fields of the job spec that run it once per pod, as Kubeflow does."""
-    command, args = container.pop("command"), container.pop("args")
+    command = container.pop("command")
+    args = container.pop("args")
     has_launcher = find_launcher([*command, *args]) is not None
     fields: Json = {}
     if ranks > 1:
@@ -185,7 +188,8 @@ def _convert_policies(source: Spec, notes: list[str]) -> Json:
     fields: Json = {}
     if run_policy := policy.model_dump(by_alias=True, exclude_none=True, include=copied):
         fields["runPolicy"] = run_policy
-    pod_restarts, worker_restarts = policy.backoff_limit, source.elastic_policy.max_restarts
+    pod_restarts = policy.backoff_limit
+    worker_restarts = source.elastic_policy.max_restarts
     if pod_restarts is not None:
         # Each start of a pod has its own restarts by torchrun.
         restarts = min((pod_restarts + 1) * ((worker_restarts or 0) + 1) - 1, MAX_RESTARTS)

@@ -74,7 +74,8 @@ def get_trainer(template: Json) -> Json:
 
 def remove_managed_fields(template: Json, notes: list[str]) -> None:
     """Remove the settings that conflict with the operator and the agent."""
-    pod, trainer = template["spec"], get_trainer(template)
+    pod = template["spec"]
+    trainer = get_trainer(template)
     for field, reason in UNSUPPORTED_POD_FIELDS.items():
         if pod.pop(field, None):
             notes.append(f"The pod's {field} was removed: {reason}.")

@@ -21,7 +21,8 @@ TRANSPORT_WAIT_SECONDS = 30.0
 TRAINING_STEPS = 20
 MIN_PORT_FRACTION = 0.5
 """An all-reduce below this share of the port rates gives a warning. It is no failure, because PCIe can be the limit."""
-UNTRAINED_LOSS, MAX_TRAINED_LOSS = 6.9, 6.7
+UNTRAINED_LOSS = 6.9
+MAX_TRAINED_LOSS = 6.7
 """Random guesses among the Tiny model's 1,024 tokens have a loss of ln(1024)."""
 SIGNAL_SCRIPT = """
 import os, pathlib, signal, sys
@@ -79,7 +80,8 @@ class SelfTest:
             try:
                 result = check()
             except ClientError as error:
-                failed, result = name, Result(CheckResult.FAIL, str(error))
+                failed = name
+                result = Result(CheckResult.FAIL, str(error))
             yield name, result
 
     def _check_preflight(self) -> Result:
@@ -131,7 +133,8 @@ class SelfTest:
         return Result(CheckResult.PASS, f"The loss is {job.loss} at step {job.step} (untrained: {UNTRAINED_LOSS}).")
 
     def _check_transport(self) -> Result:
-        spec, deadline = self._job["spec"], time.monotonic() + TRANSPORT_WAIT_SECONDS
+        spec = self._job["spec"]
+        deadline = time.monotonic() + TRANSPORT_WAIT_SECONDS
         if spec["nodes"] == 1:
             return Result(CheckResult.SKIP, "This needs at least 2 pods.")
         self._wait("the transport", lambda _: "transport" in self._job["status"] or time.monotonic() > deadline)

@@ -25,7 +25,8 @@ def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int)
     path.
     """
     template = without_nulls(deepcopy(template))
-    source, annotations = template.get("spec", {}), template.get("metadata", {}).get("annotations", {})
+    source = template.get("spec", {})
+    annotations = template.get("metadata", {}).get("annotations", {})
     spec = _select(source, INHERITED_FIELDS)
     pod = spec.setdefault("podTemplate", {}).setdefault("spec", {})
     if "command" in source or overrides.get("image"):  # The image of a custom script lacks the built-in trainer.

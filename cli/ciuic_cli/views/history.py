@@ -152,7 +152,8 @@ def _format_recovery(entry: Failure, job: JobSummary) -> str:
     elif entry.tier:
         parts.append("from step 0")
     if not entry.recovered:
-        is_newest, is_finished = entry is job.last_failure, job.state in TERMINAL
+        is_newest = entry is job.last_failure
+        is_finished = job.state in TERMINAL
         if is_newest and not is_finished and job.attempt == entry.attempt + 1:
             parts.append("in progress")
         elif is_newest and is_finished and not parts:

@@ -44,7 +44,8 @@ class Chart:
 def build_chart(training: Training, points: int) -> Chart:
     """Sample the learning rate at `points` evenly spaced steps and at notable steps such as the end of warmup."""
     training = training.with_steps(training.get_steps())
-    config, last = training.learning_rate, training.get_steps()
+    config = training.learning_rate
+    last = training.get_steps()
     named = (
         ("first step", 1),
         ("end of warmup", config.warmup_steps),
@@ -88,7 +89,8 @@ def _count_layers(training: Training) -> int:
 
 def _build_series(training: Training, group: LayerGroup, steps: list[int]) -> Series:
     warmup = compute_warmup_steps(training.learning_rate, group, _count_layers(training))
-    base, accumulation = training.get_micro_steps(), training.accumulation
+    base = training.get_micro_steps()
+    accumulation = training.accumulation
     values = tuple(
         training.compute_learning_rate(step, warmup)
         * compute_rate_factor(base, accumulation, compute_micro_steps(base, accumulation, step - 1))

@@ -100,7 +100,8 @@ def render_job_list(jobs: Sequence[JobSummary], now: datetime, all_namespaces: b
         if all_namespaces:
             names.insert(0, job.namespace)
         age = " ".join(_format_age(job.created, now).split()[:2])  # Only the larger unit.
-        state, restarts = _render_state(job.state), str(job.restarts.total)
+        state = _render_state(job.state)
+        restarts = str(job.restarts.total)
         ready = f"{job.ready_pods}/{job.nodes}"
         table.add_row(*names, state, job.reason, ready, restarts, _format_step(job), job.loss or "", age)
         for problem in filter(None, (job.problem, *job.other_warnings)):
@@ -288,7 +289,8 @@ def _list_recovery(job: JobSummary) -> _Rows:
 
 def _list_checkpoints(job: JobSummary, now: datetime) -> _Rows:
     """Yield what the job has saved, and what a crash, a restart or a stop would do."""
-    newest, checkpoints = job.last_checkpoint, []
+    newest = job.last_checkpoint
+    checkpoints = []
     if newest and newest.tier is not Tier.STORE:
         checkpoints.append(_format_checkpoint(newest, newest.tier.lower(), now))
     if job.last_committed:
@@ -311,9 +313,11 @@ def _list_checkpoints(job: JobSummary, now: datetime) -> _Rows:
 
 def _describe_risk(job: JobSummary, unsaved_steps: int, now: datetime) -> str:
     text = f"a crash now would lose {format_count(unsaved_steps, 'step')}"
-    since, attempt = job.started, 1
+    since = job.started
+    attempt = 1
     if job.last_checkpoint:
-        since, attempt = job.last_checkpoint.at, job.last_checkpoint.attempt
+        since = job.last_checkpoint.at
+        attempt = job.last_checkpoint.attempt
     # The time since an earlier attempt includes the restart and the work that is already lost.
     if since and unsaved_steps and attempt == job.attempt:
         text += f" ({_format_age(since, now)})"
@@ -417,7 +421,8 @@ def _render_pods(job: JobSummary, now: datetime) -> Table:
     # If the list is truncated, show the pods that are not running first.
     shown = sorted(job.pods, key=lambda pod: (pod.phase == "Running", pod.slot))[:MAX_PODS]
     for pod in sorted(shown, key=lambda pod: (pod.slot, pod.incarnation)):
-        phase, age = Text(pod.phase, STATE_COLORS.get(pod.phase, "yellow")), _format_age(pod.created, now)
+        phase = Text(pod.phase, STATE_COLORS.get(pod.phase, "yellow"))
+        age = _format_age(pod.created, now)
         table.add_row(slot_label(pod.slot), pod.name, pod.node or "-", phase, str(pod.restarts), age)
     if len(job.pods) > len(shown):
         hidden = Counter(pod.phase for pod in job.pods if pod not in shown)
@@ -459,7 +464,8 @@ def _render_advice(job: JobSummary, now: datetime, options: str) -> list[Rendera
 
 def _render_command(label: str, command: str) -> Text:
     line = _render_title(label, Text(command, "bold cyan"))
-    line.no_wrap, line.overflow = True, "ignore"  # The command must stay on one line, so that it can be copied.
+    line.no_wrap = True
+    line.overflow = "ignore"  # The command must stay on one line, so that it can be copied.
     return line
 
 

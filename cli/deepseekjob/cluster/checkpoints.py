@@ -78,8 +78,11 @@ def open_repository(cluster: Cluster, location: RunLocation) -> Iterator[Checkpo
 
 def list_checkpoints(run: CheckpointRepository) -> list[CheckpointEntry]:
     """Return the committed checkpoints, newest first. Shards are checked for their size but not read."""
-    times, current, best = run.list_commit_times(), list_current_checkpoints(run), find_best_checkpoint(run)
-    pins, run_start = _read_active_pins(run).values(), run.archive.read_run_start()
+    times = run.list_commit_times()
+    current = list_current_checkpoints(run)
+    best = find_best_checkpoint(run)
+    pins = _read_active_pins(run).values()
+    run_start = run.archive.read_run_start()
     entries = []
     for checkpoint in sorted(times, key=lambda checkpoint: (checkpoint.attempt >= run_start, checkpoint), reverse=True):
         entry = CheckpointEntry(
@@ -96,13 +99,15 @@ def list_checkpoints(run: CheckpointRepository) -> list[CheckpointEntry]:
             entry.state = CheckpointState.ABANDONED
         try:
             manifest = run.get_manifest(checkpoint)
-            entry.shards, entry.size_bytes = manifest.world_size, manifest.size_bytes
+            entry.shards = manifest.world_size
+            entry.size_bytes = manifest.size_bytes
             entry.automatic = manifest.is_automatic
             run.check_present(manifest)
         except (DamagedCheckpointError, ObjectNotFoundError) as error:
             if checkpoint not in run.list_checkpoints():
                 continue  # The job has deleted it in the meantime.
-            entry.state, entry.damage = CheckpointState.DAMAGED, str(error)
+            entry.state = CheckpointState.DAMAGED
+            entry.damage = str(error)
         entries.append(entry)
     return entries
 
@@ -156,7 +161,8 @@ def prune_checkpoints(
     `status` is that of the run's job, if it exists. `abandoned` includes recent abandoned checkpoints, and
     `earlier_runs` those of the runs before the current one. Raises ClientError.
     """
-    owner, now = run.read_owner(), datetime.now(UTC)
+    owner = run.read_owner()
+    now = datetime.now(UTC)
 
     def is_unchanged() -> bool:
         """Check that no new attempt has begun, which could restore any checkpoint."""
@@ -167,7 +173,8 @@ def prune_checkpoints(
 
     abandoned_before = now if abandoned else now - MIN_ABANDONED_AGE
     inventory = run.take_inventory(find_last_attempt(run), (), abandoned_before)
-    committed, protected = dict(inventory.committed), set(inventory.protected)
+    committed = dict(inventory.committed)
+    protected = set(inventory.protected)
     for checkpoint, traits in inventory.committed.items():
         try:
             run.check_present(run.get_manifest(checkpoint))

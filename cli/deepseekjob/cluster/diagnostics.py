@@ -59,7 +59,8 @@ def merge_incidents(job: JobSummary, recorded: Iterable[Incident]) -> list[Incid
     """Return all known incidents, oldest first. The status takes precedence, because the record is written later."""
     by_attempt = {incident.attempt: incident for incident in recorded}
     for failure in job.failure_history:
-        problem, known = failure.to_json(), by_attempt.get(failure.attempt)
+        problem = failure.to_json()
+        known = by_attempt.get(failure.attempt)
         if known is None or not known.is_failure:
             known = Incident(failure.attempt, _to_seconds(failure.failed_at or failure.at), problem, is_failure=True)
         # Both places shorten old causes, but at different ages.
@@ -115,7 +116,8 @@ def parse_diagnostics(incident: Incident, uri: str, files: Mapping[str, bytes]) 
             raise ClientError(f"{file} is not a valid diagnostics file: {error}") from error
     request = RANK_FAILURE_REQUEST if RANK_FAILURE_REQUEST in by_request else max(by_request)
     pods = tuple(document for _, document in sorted(by_request[request].items()))
-    stacks, output = [], []
+    stacks = []
+    output = []
     for rank in list_ranks(pods):
         if "stacks" in rank:
             stacks.append(read_stack(rank))

@@ -137,7 +137,8 @@ class _Cursor:
                 yield line
 
     def advance(self, line: LogLine) -> None:
-        self.position, self.time = line.position or self.position, max(self.time, line.time)
+        self.position = line.position or self.position
+        self.time = max(self.time, line.time)
 
 
 class JobLog:
@@ -441,7 +442,8 @@ def _read_stored(
 
 def _join_sources(stored: Iterable[LogLine], live: Sequence[LogLine]) -> Iterator[LogLine]:
     """Merge the two logs of one pod by position. A line that both have appears twice, with the stored one first."""
-    keyed, position = [], None
+    keyed = []
+    position = None
     for line in live:
         position = line.position or position
         keyed.append((position or Position(0, 0), line))
@@ -476,7 +478,8 @@ def _drop_replaced(lines: Iterable[LogLine]) -> Iterator[LogLine]:
     for line in lines:
         if line.attempt != attempt:
             yield from unfinished.values()
-            unfinished, attempt = {}, line.attempt
+            unfinished = {}
+            attempt = line.attempt
         unfinished.pop(line.rank, None)
         if line.is_unfinished:
             unfinished[line.rank] = line

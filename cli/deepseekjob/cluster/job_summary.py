@@ -150,9 +150,12 @@ def read_preflight(job: Json) -> dict[str, Any]:
 
 def summarize_job(job: Json, pods: Iterable[Json] = ()) -> JobSummary:
     """Summarize a job that has the settings of its class. Values that its status lacks are taken from its spec."""
-    spec, status, metadata = job.get("spec", {}), read_status(job), job["metadata"]
+    spec = job.get("spec", {})
+    status = read_status(job)
+    metadata = job["metadata"]
     training = spec.get("training") or {}
-    model, data = training.get("model", {}), training.get("data", {})
+    model = training.get("model", {})
+    data = training.get("data", {})
     planned_steps = None
     if status.reason:  # The operator has processed the job.
         planned_steps = training.get("steps")
@@ -269,10 +272,12 @@ def has_watchdog(job: Json) -> bool:
 
 
 def _parse_pod(body: Json) -> PodSummary:
-    metadata, status = body["metadata"], body.get("status") or {}
+    metadata = body["metadata"]
+    status = body.get("status") or {}
     labels = metadata.get("labels", {})
     container = get_container_status(body)
-    state, restarts = container.get("state") or {}, container.get("restartCount", 0)
+    state = container.get("state") or {}
+    restarts = container.get("restartCount", 0)
     return PodSummary(
         name=metadata["name"],
         slot=parse_slot_label(labels.get(LABEL_SLOT)),

@@ -53,7 +53,9 @@ PATHS = {
 }
 """Maps each kind that `run -f` can apply to its API root and resource name."""
 TYPED_PATCH = "failed to create typed patch object"
-STDIN_CHANNEL, STDOUT_CHANNEL, STDERR_CHANNEL = b"\0", b"\1", b"\2"
+STDIN_CHANNEL = b"\0"
+STDOUT_CHANNEL = b"\1"
+STDERR_CHANNEL = b"\2"
 FRAME_BYTES = 32 * 1024
 
 
@@ -67,7 +69,8 @@ class ExecStream:
         self._socket.settimeout(timeout_seconds)
         self._pod = pod
         self._create_error = create_error
-        self._output, self._errors = bytearray(), b""
+        self._output = bytearray()
+        self._errors = b""
 
     def read(self, size_bytes: int) -> bytes:
         while len(self._output) < size_bytes:
@@ -517,7 +520,8 @@ def _resolve_context(paths: str, requested: str | None) -> tuple[str | None, str
 
     As in kubectl, the first file that sets a value wins. The Python client would use the last one.
     """
-    current, namespaces = None, dict[str, str | None]()
+    current = None
+    namespaces = dict[str, str | None]()
     for path in (Path(entry).expanduser() for entry in paths.split(os.pathsep) if entry):
         if not path.exists():
             continue

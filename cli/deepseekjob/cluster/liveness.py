@@ -52,7 +52,8 @@ def check_operator(cluster: Cluster) -> OperatorState:
         return OperatorState(Liveness.NOT_RUNNING, "it has never started in this cluster")
     except ClientError as error:
         return OperatorState(Liveness.UNKNOWN, str(error))
-    spec, renewed_at = lease.get("spec") or {}, _find_renewal_time(lease)
+    spec = lease.get("spec") or {}
+    renewed_at = _find_renewal_time(lease)
     if not spec.get("holderIdentity"):
         return OperatorState(Liveness.NOT_RUNNING, "it has shut down")
     if server_time is None or renewed_at is None:
@@ -83,7 +84,8 @@ class OperatorMonitor:
 
     def check(self) -> OperatorState:
         if time.monotonic() - self._checked_at >= CHECK_INTERVAL_SECONDS:
-            self._state, self._checked_at = check_operator(self._cluster), time.monotonic()
+            self._state = check_operator(self._cluster)
+            self._checked_at = time.monotonic()
         return self._state
 
     def report_change(self) -> None:

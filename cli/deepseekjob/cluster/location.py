@@ -51,7 +51,8 @@ class RunLocation:
     @classmethod
     def from_job(cls, job: Json) -> "RunLocation | None":
         """Locate a job's run. Returns None if the job has no store."""
-        metadata, checkpoint = job["metadata"], job["spec"].get("checkpoint") or {}
+        metadata = job["metadata"]
+        checkpoint = job["spec"].get("checkpoint") or {}
         path = checkpoint.get("path") or get_annotations(job).get(names.ANNOTATION_CHECKPOINT_PATH)
         if not path:
             return None

@@ -111,7 +111,8 @@ def parse_rank(rank: str, name: str, nodes: int, ranks_per_node: int) -> LogFilt
         return LogFilter()
     if not rank.isdecimal():
         raise ClientError(f"--rank is {rank!r}; use a number, all or failed")
-    number, world = int(rank), nodes * ranks_per_node
+    number = int(rank)
+    world = nodes * ranks_per_node
     if number >= world:
         valid = "0" if world == 1 else f"0 to {world - 1}"
         raise ClientError(

@@ -124,7 +124,8 @@ def find_ownership(
         # An attempt can fail before its claim, but the start of a run is recorded with its own number.
         first = min(claimed + [start for start in starts if start > last_foreign])
         last = max(claimed + [job.attempt for job in summaries if job.uid in uids])
-        attempts, has_earlier_run = range(first, last + 1), first in starts
+        attempts = range(first, last + 1)
+        has_earlier_run = first in starts
         if not other_owners and not has_earlier_run:
             copied_attempts = range(first)
 

@@ -78,7 +78,8 @@ class PurgePlan:
 
 def read_owner(store: Store, location: RunLocation, cluster_uid: str) -> Owner | None:
     """Return the newest job that the store records for a run. Raises StoreError."""
-    log, summaries = ClaimLog(store, location.prefix), RunArchive(store, location.prefix).list_summaries()
+    log = ClaimLog(store, location.prefix)
+    summaries = RunArchive(store, location.prefix).list_summaries()
     if owner := log.read_owner(""):
         return _find_newest_namesake(owner, log.list_claims(), summaries)
     # A job that fails before its first attempt leaves its code and its log, but no claim. Checkpoints would be those of
@@ -127,7 +128,8 @@ def plan_purge(
     claims = ClaimLog(
         store, location.prefix
     ).list_claims()  # This comes first, so that any later claim stops the purge.
-    uri, owner = location.uri, read_owner(store, location, cluster_uid)
+    uri = location.uri
+    owner = read_owner(store, location, cluster_uid)
     if owner is None:
         raise PurgeRefusedError(
             f"the store does not record {uri} as the run of job {name}; check the name, --run and --store"
@@ -174,7 +176,9 @@ def _select_objects(
     earlier_jobs: bool,
 ) -> PurgePlan:
     """Divide the objects below a prefix into those to delete and those that stay."""
-    uri, root, log = location.uri, f"{location.prefix}/", ClaimLog(store, location.prefix)
+    uri = location.uri
+    root = f"{location.prefix}/"
+    log = ClaimLog(store, location.prefix)
     owners = log.list_owners()
     summaries = RunArchive(store, location.prefix).list_summaries()
     uids = {owner.uid}
@@ -238,10 +242,13 @@ def list_owned_runs(store: Store, base: RunLocation, cluster_uid: str) -> list[t
             names -= RUN_DIRECTORIES
         return owner, [f"{location.run}/{name}".lstrip("/") for name in sorted(names) if is_plain_path(name)]
 
-    runs, pending, remaining = [], [base, replace(base, run="")], MAX_SEARCHED_DIRECTORIES
+    runs = []
+    pending = [base, replace(base, run="")]
+    remaining = MAX_SEARCHED_DIRECTORIES
     with ThreadPoolExecutor(MAX_CONCURRENCY, "owners") as pool:
         while pending and remaining:
-            level, pending = pending[:remaining], pending[remaining:]
+            level = pending[:remaining]
+            pending = pending[remaining:]
             remaining -= len(level)
             for location, (owner, children) in zip(level, pool.map(inspect, level), strict=True):
                 if owner is not None and (owner.cluster, owner.namespace) == (cluster_uid, base.namespace):
@@ -257,17 +264,20 @@ def list_owned_runs(store: Store, base: RunLocation, cluster_uid: str) -> list[t
 
 def purge_run(store: Store, plan: PurgePlan, report_objects: Callable[[int], object]) -> None:
     """Delete the objects of a plan. Raises StoreError, or PurgeRefusedError if a job claims the run in the meantime."""
-    root, claims = f"{plan.location.prefix}/", ClaimLog(store, plan.location.prefix)
+    root = f"{plan.location.prefix}/"
+    claims = ClaimLog(store, plan.location.prefix)
     planned = {claim.key for claim in plan.known_claims}
 
     def delete(key: str) -> None:
         call_with_retries(partial(store.delete, key))
 
     for part, entries in plan.parts.items():
-        keys, concurrency = [entry.key for entry in entries], MAX_CONCURRENCY
+        keys = [entry.key for entry in entries]
+        concurrency = MAX_CONCURRENCY
         if part is ObjectKind.CLAIMS:  # The newest claim names the owner, so it is the last to go.
             order = {claim.key: index for index, claim in enumerate(claims.list_claims())}
-            keys, concurrency = sorted(keys, key=lambda key: order.get(key, -1)), 1
+            keys = sorted(keys, key=lambda key: order.get(key, -1))
+            concurrency = 1
         for start in range(0, len(keys), BATCH_OBJECTS):
             if any(claim.key not in planned for claim in call_with_retries(claims.list_claims)):
                 raise PurgeRefusedError(f"a job has started in {plan.location.uri} during the purge, which was stopped")

@@ -12,7 +12,8 @@ def read_free_quota(cluster: Cluster, resource: str) -> float | None:
     """Return what is left of a resource such as `limits.cpu`, or None if no quota for all pods limits it."""
     amounts = []
     for quota in _list_readable(cluster, "resourcequotas"):
-        spec, used = quota["spec"], quota.get("status", {}).get("used", {})
+        spec = quota["spec"]
+        used = quota.get("status", {}).get("used", {})
         if resource in spec.get("hard", {}) and not spec.get("scopes") and not spec.get("scopeSelector"):
             amounts.append(float(parse_quantity(spec["hard"][resource]) - parse_quantity(used.get(resource, "0"))))
     return min(amounts, default=None)

@@ -152,7 +152,8 @@ def _download_from_pods(cluster: Cluster, location: RunLocation, spec: Json, tar
     pods = index_by_slot(list_running_pods(cluster, location))
     if pods.keys().isdisjoint(patterns):
         return None
-    files, command = [], (*LIVE_COMMAND, *roots)
+    files = []
+    command = (*LIVE_COMMAND, *roots)
     try:
         with ExitStack() as stack:
             for slot in patterns.keys() & pods.keys():
@@ -249,7 +250,8 @@ def download_checkpoint(
     if not run.list_checkpoints():
         raise ClientError(f"{location.uri} has no checkpoint; without --checkpoint, the outputs are downloaded")
     with hold_checkpoint(run, requested, "download") as manifest:
-        reader, subject = run.open_reader(manifest), f"the checkpoint of step {manifest.checkpoint.step}"
+        reader = run.open_reader(manifest)
+        subject = f"the checkpoint of step {manifest.checkpoint.step}"
         if manifest.has_files:
             return _download(subject, list_saved_files(reader), target)
         download = _download(subject, _list_shards(reader, run.find_writer(manifest.checkpoint)), target)
@@ -278,11 +280,13 @@ def _list_shards(reader: ShardReader, writer: str) -> list[StoredFile]:
 
 def _download(subject: str, files: Sequence[StoredFile], target: Target, *, are_changing: bool = False) -> Download:
     if target.include:
-        available, files = files, [file for file in files if is_selected(file.name, target.include)]
+        available = files
+        files = [file for file in files if is_selected(file.name, target.include)]
         if not files:
             examples = ", ".join(repr(file.name) for file in available[:5]) or "nothing yet"
             raise ClientError(f"--include matches no file of {subject}; these include {examples}")
-    done_bytes, total_bytes = 0, sum(file.size_bytes for file in files)
+    done_bytes = 0
+    total_bytes = sum(file.size_bytes for file in files)
 
     def report_bytes(size_bytes: int) -> None:
         nonlocal done_bytes

@@ -124,7 +124,8 @@ def _may_connect(location: RunLocation) -> bool:
 
 def _open_directly(cluster: Cluster, location: RunLocation) -> Store | None:
     """Connect to a bucket from this machine, or return None if that is not allowed or does not work."""
-    config, keys = location.config, None
+    config = location.config
+    keys = None
     if config.directory is not None or not _may_connect(location):
         return None
     if location.secret_name is not None:

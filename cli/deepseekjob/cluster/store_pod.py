@@ -37,7 +37,8 @@ START_POLL_SECONDS = 0.1
 START_TIMEOUT_SECONDS = 900
 NOTICE_SECONDS = 15
 LABEL_STORE_POD = "ciuic.io/store-pod"
-SERVER_ROLE, COMMAND_ROLE = "server", "command"
+SERVER_ROLE = "server"
+COMMAND_ROLE = "command"
 SERVER_COMMAND = (names.AGENT_PYTHON, "-m", "ciuic_store.backends.remote")
 STORE_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_store")
 LIFETIME_SECONDS = 24 * 3600
@@ -69,7 +70,8 @@ def run_in_pod(
     `trainer_image` with the job's data volumes. `claims` maps further mount paths to claims.
     """
     location.check()
-    config, user = location.config, None
+    config = location.config
+    user = None
     command = [*program, location.uri, *arguments]
     command += [f"--{option}={location.s3[option]}" for option in ("endpoint", "region") if location.s3.get(option)]
     if config.path_style is not None:
@@ -137,7 +139,8 @@ class StoreServer:
             self.limitation = f"{self._location.uri} can only be read, because another user owns it and {error}"
             return
         self.close()
-        self._name, self._user = name, owner
+        self._name = name
+        self._user = owner
         _wait_until_started(self._cluster, name)
 
     def find_owner(self) -> Json | None:
@@ -215,7 +218,8 @@ def _create_pod(cluster: Cluster, location: RunLocation, manifest: Json, role: s
 
     First delete the finished pods that killed clients have left in the namespace.
     """
-    namespace, spec = f"/api/v1/namespaces/{cluster.namespace}", manifest["spec"]
+    namespace = f"/api/v1/namespaces/{cluster.namespace}"
+    spec = manifest["spec"]
     manifest["metadata"]["labels"][LABEL_STORE_POD] = role
     room = {}
     for name in LIMITS:
@@ -254,9 +258,11 @@ def _delete_pod(cluster: Cluster, name: str) -> None:
 
 
 def _wait_until_started(cluster: Cluster, name: str) -> None:
-    started_at, reported = time.monotonic(), ""
+    started_at = time.monotonic()
+    reported = ""
     while (status := cluster.get_pod(name)["status"])["phase"] == "Pending":
-        cause, seconds = _describe_wait(status), time.monotonic() - started_at
+        cause = _describe_wait(status)
+        seconds = time.monotonic() - started_at
         if seconds > START_TIMEOUT_SECONDS:
             raise ClientError(f"pod {name} did not start within {START_TIMEOUT_SECONDS // 60} minutes: {cause}")
         if seconds > NOTICE_SECONDS and cause != reported:
@@ -284,7 +290,8 @@ def _follow_output(cluster: Cluster, name: str, print_line: Callable[[str], None
     while True:
         with suppress(ApiUnreachableError):  # A proxy may close the connection during a long copy.
             pod = cluster.get_pod(name)
-            status, result = pod["status"], get_container_status(pod).get("state", {}).get("terminated")
+            status = pod["status"]
+            result = get_container_status(pod).get("state", {}).get("terminated")
             if result is None and status["phase"] == "Failed":
                 raise ClientError(f"pod {name} failed: {_describe_wait(status)}")
             for line in itertools.islice(cluster.log_lines(name, follow=result is None), printed, None):

@@ -65,12 +65,15 @@ def build_pod(
     `user` replaces the job's `runAsUser` and `runAsGroup`, and `claims` maps further mount paths to claims. A pod that
     converts a model gets the job's data volumes and its limits. Raises ClientError for an invalid pod template.
     """
-    job, class_template = location.job, location.class_template
+    job = location.job
+    class_template = location.class_template
     job_template = build_effective_template(job["spec"]) if job else class_template
     if error := next(iter(find_template_errors(job_template)), None):
         raise ClientError(error)
-    class_spec, job_spec = class_template.get("spec", {}), job_template.get("spec", {})
-    class_trainer, job_trainer = find_trainer_container(class_template), find_trainer_container(job_template)
+    class_spec = class_template.get("spec", {})
+    job_spec = job_template.get("spec", {})
+    class_trainer = find_trainer_container(class_template)
+    job_trainer = find_trainer_container(job_template)
     volumes, path_variables = _select_volumes(location, job_template, claims or {}, with_data=converts_model)
 
     user = user or _pick(get_security_context(job_template), USER_FIELDS)
@@ -205,7 +208,8 @@ def _mount_job_files(volumes: _Volumes, template: Json, with_data: bool) -> list
     kinds = {"configMap", "secret"}
     if with_data:
         kinds.add(CLAIM)
-    class_paths, variables = list(volumes.mounts), []
+    class_paths = list(volumes.mounts)
+    variables = []
     for mount, source in _list_mounts(template):
         path = mount["mountPath"].rstrip("/")
         if not source or source.keys() - kinds or not _is_plain_absolute(path):

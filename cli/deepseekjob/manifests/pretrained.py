@@ -44,11 +44,13 @@ def _read_config(name: str, revision: str | None) -> bytes:
     revision = quote(revision or "", safe="")
     if name.startswith(MODELSCOPE_SCHEME):
         endpoint = os.environ.get("MODELSCOPE_ENDPOINT") or "https://modelscope.cn"
-        repository, token = name.removeprefix(MODELSCOPE_SCHEME), None
+        repository = name.removeprefix(MODELSCOPE_SCHEME)
+        token = None
         path = f"api/v1/models/{repository}/repo?Revision={revision or 'master'}&FilePath=config.json"
     else:
         endpoint = os.environ.get("HF_ENDPOINT") or "https://huggingface.co"
-        path, token = f"{name}/resolve/{revision or 'main'}/config.json", os.environ.get("HF_TOKEN")
+        path = f"{name}/resolve/{revision or 'main'}/config.json"
+        token = os.environ.get("HF_TOKEN")
     request = urllib.request.Request(f"{endpoint.rstrip('/')}/{path}")
     if token:
         request.add_unredirected_header("Authorization", f"Bearer {token}")

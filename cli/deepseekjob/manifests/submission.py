@@ -33,7 +33,8 @@ def apply_document(cluster: Cluster, document: Json, *, force: bool) -> None:
 
     `force` overwrites the fields of other clients. Raises ClientError.
     """
-    cluster, name = cluster.with_namespace(document["metadata"]["namespace"]), document["metadata"]["name"]
+    cluster = cluster.with_namespace(document["metadata"]["namespace"])
+    name = document["metadata"]["name"]
     if document["kind"] != KIND:
         _apply(cluster, document, force, is_complete=False)
         return
@@ -101,7 +102,8 @@ def _check_with_class(cluster: Cluster, job: Json) -> None:
 
 def _retry_finished_job(cluster: Cluster, before: Json) -> None:
     """Request the retry of a failed job, or say why nothing runs."""
-    name, status = before["metadata"]["name"], read_status(before)
+    name = before["metadata"]["name"]
+    status = read_status(before)
     job = cluster.get_job(name)
     if status.state is State.COMPLETE:
         report_hint(f"Job {name} has already completed, so nothing runs. To run it again, give it another name.")

@@ -123,7 +123,8 @@ def _validate_document(document: Any, file: str) -> Json:
         raise ClientError(
             f"{file} contains a document that is not a Kubernetes object: it needs apiVersion, kind and metadata"
         )
-    kind, version = document.get("kind"), document.get("apiVersion")
+    kind = document.get("kind")
+    version = document.get("apiVersion")
     if kind == KIND and version != API_VERSION:
         raise ClientError(f"{file}: apiVersion is {version!r}; write {API_VERSION}")
     if kind != KIND and difflib.get_close_matches(str(kind).lower(), [KIND.lower()], cutoff=0.85):
@@ -242,7 +243,9 @@ def resolve_training(job: Json) -> Training | None:
 
 def _format_error(problem: Mapping[str, Any]) -> str:
     """Rewrite one error of pydantic, with the remedy for the mistakes that are common in YAML."""
-    kind, location, value = problem["type"], problem["loc"], problem["input"]
+    kind = problem["type"]
+    location = problem["loc"]
+    value = problem["input"]
     if kind == "invalid_key":
         parent = _format_path(location[:-1])
         return (
@@ -259,7 +262,8 @@ def _format_error(problem: Mapping[str, Any]) -> str:
 
 
 def _suggest_remedy(problem: Mapping[str, Any]) -> str | None:
-    location, value = problem["loc"], problem["input"]
+    location = problem["loc"]
+    value = problem["input"]
     is_scalar = not isinstance(value, dict | list)
     match problem["type"]:
         case "tuple_type" if is_scalar:
@@ -300,7 +304,9 @@ def _split_arguments(text: object) -> list[str]:
 
 
 def _format_unknown_field(location: tuple[int | str, ...]) -> str:
-    problem, parent, name = f"{_format_path(location)} is an unknown field", location[:-1], str(location[-1])
+    problem = f"{_format_path(location)} is an unknown field"
+    parent = location[:-1]
+    name = str(location[-1])
     if location[-2:] == ("lora", "r"):
         return f"{problem}; did you mean rank?"
     if not parent and name in MISPLACED_FIELDS:

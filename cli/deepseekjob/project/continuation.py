@@ -85,7 +85,8 @@ def _get_checkpoint_settings(spec: Json) -> Json:
 
 
 def _warn_about_size(name: str, earlier_spec: Json, spec: Json) -> None:
-    nodes, ranks = earlier_spec.get("nodes"), earlier_spec.get("ranksPerNode", 1)
+    nodes = earlier_spec.get("nodes")
+    ranks = earlier_spec.get("ranksPerNode", 1)
     if nodes is not None and (nodes, ranks) != (spec["nodes"], spec.get("ranksPerNode", 1)):
         report_warning(
             f"job {name} had {format_count(nodes, 'pod')} with {format_count(ranks, 'rank')} each, and its checkpoint"
@@ -144,7 +145,8 @@ def _explain_missing_checkpoint(name: str, namespace: str, spec: Json) -> str:
 
 def _check_shared_directory(earlier: Json, spec: Json, directory: str) -> None:
     """Refuse to restore into the directory on a shared volume in which another job is saving."""
-    template, name = build_effective_template(spec), earlier["metadata"]["name"]
+    template = build_effective_template(spec)
+    name = earlier["metadata"]["name"]
     private = {volume["name"] for volume in template.get("spec", {}).get("volumes", ()) if "emptyDir" in volume}
     for mount in find_trainer_container(template).get("volumeMounts", ()):
         if mount["name"] in private or not PurePosixPath(directory).is_relative_to(mount["mountPath"]):
@@ -159,7 +161,9 @@ def _check_shared_directory(earlier: Json, spec: Json, directory: str) -> None:
 
 def copy_checkpoint(cluster: Cluster, continuation: Continuation) -> None:
     """Copy the checkpoint to the new job's run, in a pod. The call can be repeated. Raises ClientError."""
-    source, target, manifest = continuation.source, continuation.target, continuation.manifest
+    source = continuation.source
+    target = continuation.target
+    manifest = continuation.manifest
     if source.run == target.run:
         return
     with open_run_store(cluster, target) as store:
@@ -174,7 +178,8 @@ def copy_checkpoint(cluster: Cluster, continuation: Continuation) -> None:
     report_hint(f"Copying the newest checkpoint (about {format_bytes(manifest.size_bytes)}).")
     # The pod selects and pins it, because a running job may have deleted the planned one by the time that the pod
     # starts.
-    arguments, lines = [target.uri, f"--checkpoint={LATEST}", f"--ranks={continuation.ranks}"], [""]
+    arguments = [target.uri, f"--checkpoint={LATEST}", f"--ranks={continuation.ranks}"]
+    lines = [""]
     if run_in_pod(cluster, source, (*STORE_COMMAND, "fork"), arguments, lines.append):
         raise ClientError(f"the checkpoint was not copied, so no job was created: {lines[-1]}")
     report_hint(lines[-1])

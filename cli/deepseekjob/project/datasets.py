@@ -94,7 +94,9 @@ def plan_datasets(job: Json, task: Task, *, has_code: bool) -> DatasetPlan:
 
     Raises ClientError, or OSError if a file cannot be read.
     """
-    plan, root, spec = DatasetPlan(), Path(task.directory).resolve(), job["spec"]
+    plan = DatasetPlan()
+    root = Path(task.directory).resolve()
+    spec = job["spec"]
     listed = _read_datasets(spec)
     entries = {entry.path: entry for entry in listed}
     for argument in task.data:
@@ -190,7 +192,8 @@ def _split_argument(argument: str, root: Path) -> tuple[str, str]:
 
 def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> dict[str, Dataset]:
     """Replace the local files in `spec.training`, which are relative to `base`, and return their entries by path."""
-    data, entries = training.get("data") or {}, {}
+    data = training.get("data") or {}
+    entries = {}
     owners = [("training.data", data), ("training.eval", training.get("eval") or {})]
     owners += [("training.data.sources[]", source) for source in data.get("sources") or ()]
     for name, owner in owners:
@@ -246,7 +249,9 @@ def _scan_dataset(source: Path, subject: str, root: Path) -> LocalDataset:
 
 def _select_data_files(source: Path, subject: str, cache: "_Cache", named: set[Path]) -> dict[str, _Piece]:
     """Return each file to upload as one piece, by its name in the dataset. Those in `named` may hold credentials."""
-    selected, omitted, outside = {}, [], []
+    selected = {}
+    omitted = []
+    outside = []
     real_source = source.resolve()
     for path, real in _walk(source, real_source, ()):
         name = path.name if path == source else path.relative_to(source).as_posix()
@@ -369,8 +374,10 @@ class _Cache:
 
 class _Progress:
     def __init__(self, activity: str, total_bytes: int) -> None:
-        self._activity, self._total_bytes = activity, total_bytes
-        self._done_bytes, self._reported_at = 0, time.monotonic()
+        self._activity = activity
+        self._total_bytes = total_bytes
+        self._done_bytes = 0
+        self._reported_at = time.monotonic()
 
     def add(self, size_bytes: int) -> None:
         self._done_bytes += size_bytes
@@ -441,7 +448,8 @@ def _upload_dataset(store: Store, prefix: str, dataset: LocalDataset, stored: di
 
     for size_bytes in TransferPool(FEW_THREADS).map(upload_chunk, missing, stop=threading.Event()):
         progress.add(size_bytes)
-    key, content = get_manifest_key(prefix, dataset.digest), msgspec.json.encode(manifest)
+    key = get_manifest_key(prefix, dataset.digest)
+    content = msgspec.json.encode(manifest)
     if stored.get(key) != len(content):
         put(key, content)
     size = f"{format_count(len(manifest.files), 'file')}, {format_bytes(manifest.size_bytes)}"

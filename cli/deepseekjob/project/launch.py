@@ -136,7 +136,8 @@ def plan_jobs(cluster: Cluster, task: Task, requested_namespace: str | None) -> 
 def _plan_project(cluster: Cluster, task: Task, job_file: Submission, snapshot: IO[bytes]) -> JobPlan:
     """Plan a new job that runs the task's directory, and pack that directory into `snapshot`."""
     template = job_file.jobs[0] if job_file.jobs else {}
-    metadata, root = template.get("metadata", {}), Path(task.directory).resolve()
+    metadata = template.get("metadata", {})
+    root = Path(task.directory).resolve()
     cluster = cluster.with_namespace(metadata.get("namespace") or cluster.namespace)
     if cluster.lacks_namespace():
         raise ClientError(f"there is no namespace {cluster.namespace}; check --namespace, or `kubectl get namespaces`")

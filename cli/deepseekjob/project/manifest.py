@@ -99,7 +99,8 @@ def _find_offered_accelerator(cluster: Cluster, task: Task, job_class: JobClass)
 
 def _set_hardware(spec: Json, task: Task, offered: Accelerator | None, job_class: JobClass) -> None:
     """Set `accelerator` and `ranksPerNode`. Only a job that says nothing about GPUs may fall back to CPUs."""
-    gpus, accelerator = task.gpus, task.accelerator
+    gpus = task.gpus
+    accelerator = task.accelerator
     if gpus is not None and accelerator is not None and (gpus == 0) != (accelerator == Accelerator.CPU):
         raise ClientError(f"--gpus {gpus} contradicts --accelerator {accelerator}; remove one of them")
     if task.file is not None and gpus is None and accelerator is None:
@@ -173,7 +174,8 @@ def _add_mount(cluster: Cluster, spec: Json, argument: str) -> None:
             f"--mount is {argument!r}; write CLAIM:PATH or CLAIM:PATH:ro with the name of a PersistentVolumeClaim,"
             " such as datasets:/data. For files on this machine or in a bucket, use --data"
         )
-    claim, path = match["claim"], resolve_pod_path(match["path"])
+    claim = match["claim"]
+    path = resolve_pod_path(match["path"])
     template = without_nulls(spec.get("podTemplate") or {})
     if any(mount["mountPath"] == path for mount in find_trainer_container(template).get("volumeMounts", ())):
         raise ClientError(f"--mount {argument}: another volume is already mounted at {path}; use another path")

@@ -129,7 +129,8 @@ def _read_project(file: Path) -> PythonProject:
 
 def _select_extras(project: PythonProject, requested: Sequence[str], uv_calls: Sequence[str]) -> list[str]:
     """Return the extras and groups to install. Those that the user has named replace those of the calls of uv."""
-    known, names = [*project.extras, *project.groups], list(requested)
+    known = [*project.extras, *project.groups]
+    names = list(requested)
     is_complete = project.get("project") and "optional-dependencies" not in (project.get("project", "dynamic") or ())
     if is_complete and (unknown := [name for name in names if name not in known]):
         raise ClientError(f"{PYPROJECT} has no extra or group {unknown[0]}; it has {', '.join(known) or 'none'}")

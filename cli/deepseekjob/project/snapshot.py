@@ -269,7 +269,8 @@ def _make_readable(name: str) -> str:
 
 
 def _explain_size(selection: ProjectFiles, has_too_many_files: bool) -> str:
-    sizes, counts = Counter[str](), Counter[str]()
+    sizes = Counter[str]()
+    counts = Counter[str]()
     for name, size_bytes in selection.sizes.items():
         top, slash, _ = name.partition("/")
         sizes[top + slash] += size_bytes
@@ -317,7 +318,8 @@ def _add_entry(archive: tarfile.TarFile, selection: ProjectFiles, name: str) -> 
     entry = tarfile.TarInfo(name)
     entry.mtime = MODIFICATION_TIME
     if name in selection.links:
-        entry.type, entry.linkname = tarfile.SYMTYPE, selection.links[name]
+        entry.type = tarfile.SYMTYPE
+        entry.linkname = selection.links[name]
         archive.addfile(entry)
     elif name in selection.sizes:
         with (selection.root / name).open("rb") as file:
@@ -326,7 +328,8 @@ def _add_entry(archive: tarfile.TarFile, selection: ProjectFiles, name: str) -> 
             entry.mode = 0o755 if status.st_mode & stat.S_IXUSR else 0o644
             archive.addfile(entry, file)
     else:
-        entry.type, entry.mode = tarfile.DIRTYPE, 0o755
+        entry.type = tarfile.DIRTYPE
+        entry.mode = 0o755
         archive.addfile(entry)
 
 

@@ -46,7 +46,8 @@ def protect_tokens(task: Task) -> Task:
             f"the command has {token[0]}, which everyone who can read the job can see; pass it with --secret NAME"
             " instead, and let the script read that variable"
         )
-    env, hidden = {}, dict(task.secrets)
+    env = {}
+    hidden = dict(task.secrets)
     for name, value in task.env.items():
         if name in task.secrets:
             raise ClientError(f"{name} is passed with both --env and --secret; remove one of them")
@@ -68,7 +69,8 @@ def plan_secret(cluster: Cluster, job: Json, values: Mapping[str, str], *, may_e
 
     A job that is applied again keeps the variables that have no new value, so that its pods are not replaced.
     """
-    spec, name = job["spec"], job["metadata"]["name"]
+    spec = job["spec"]
+    name = job["metadata"]["name"]
     current = {}
     if may_exist:
         current = _list_references(_find_job(cluster, name) or {})
@@ -89,7 +91,8 @@ def plan_secret(cluster: Cluster, job: Json, values: Mapping[str, str], *, may_e
     changed = {}
     for variable, value in values.items():
         if variable not in current or _read_value(cluster, current[variable], variable) != value:
-            references[variable], changed[variable] = secret_name, value
+            references[variable] = secret_name
+            changed[variable] = value
     if references:
         # They come first, so that other variables can refer to them as $(NAME).
         spec["env"] = [
@@ -131,7 +134,8 @@ def _hand_over(cluster: Cluster, job_name: str, secret: Json) -> None:
 
     A request that has failed may have had an effect.
     """
-    name, job = secret["metadata"]["name"], _find_job(cluster, job_name)
+    name = secret["metadata"]["name"]
+    job = _find_job(cluster, job_name)
     if job is None or name not in _list_references(job).values():
         cluster.delete_secret(name)
         return

@@ -70,7 +70,8 @@ class AcceptedSpecs:
         job = parsed.job
         # A new job may have been applied together with its class. Jobs that wait for a correction share one list.
         if not job.status.class_error or self._clock() - self._classes_listed_at >= CLASS_RETRY_SECONDS:
-            self._classes, self._classes_listed_at = await self._kube.list_classes(), self._clock()
+            self._classes = await self._kube.list_classes()
+            self._classes_listed_at = self._clock()
         if not self._classes and not job.spec.class_name and not job.status.class_error:
             return
         body = await self._read_job(job)

@@ -47,7 +47,8 @@ class ClaimCache:
         has_claims = not job.pod_error and ((job.spec.pod_template or {}).get("spec") or {}).get("resourceClaims")
         if not has_claims or job.spec.vendor.resource is None or job.deleting or job.status.state in TERMINAL:
             return NO_CLAIMS
-        entry, known = self._entries.get(job.uid), None
+        entry = self._entries.get(job.uid)
+        known = None
         if entry is not None and entry.revision == job.revision:
             known = entry.claims
             is_due = self._clock() - entry.read_at >= REFRESH_SECONDS
@@ -113,7 +114,8 @@ class _Reader:
 
     async def _count_accelerators(self, source: JsonObject, request_name: str | None) -> list[int | None]:
         """Return the number of devices in each request for accelerators, or None where the scheduler decides it."""
-        job, shared_name = self.job, source.get("resourceClaimName")
+        job = self.job
+        shared_name = source.get("resourceClaimName")
         if shared_name:
             claim = await self._read_spec(CLAIMS, "ResourceClaim", job.namespace, shared_name)
         else:

@@ -142,7 +142,8 @@ def login_with_service_account(**kwargs: Any) -> kopf.ConnectionInfo | None:
     connection = kopf.login_with_service_account(**kwargs)
     if connection is None:
         return None
-    host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
+    host = os.environ["KUBERNETES_SERVICE_HOST"]
+    port = os.environ["KUBERNETES_SERVICE_PORT"]
     address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return dataclasses.replace(connection, server=f"https://{address}")
 

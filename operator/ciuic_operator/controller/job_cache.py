@@ -43,7 +43,8 @@ PARSING_BURST_MILLISECONDS = 1000.0
 """Each namespace may use this much CPU time for changes to its jobs. A typical change takes one millisecond."""
 NEW_JOB_MILLISECONDS = 10.0
 """A job's first version may use this much for free, so that the operator loads thousands of jobs without a delay."""
-FREE_READ_BYTES, READ_MILLISECONDS_PER_BYTE = 256 * 1024, 0.0005
+FREE_READ_BYTES = 256 * 1024
+READ_MILLISECONDS_PER_BYTE = 0.0005
 """Reading a large job again is also charged with an estimate of the API server's CPU time, which exceeds the
 operator's."""
 READ_RETRY_SECONDS = 1.0
@@ -158,12 +159,14 @@ class JobCache:
             self._by_uid[uid] = self._parse(body, _find_accepted_spec(self._by_uid[uid], body))
 
     def _is_current(self, uid: str, body: Mapping[str, Any]) -> bool:
-        meta, cached = body["metadata"], self._by_uid.get(uid)
+        meta = body["metadata"]
+        cached = self._by_uid.get(uid)
         return cached is not None and meta["uid"] == uid and int(meta["resourceVersion"]) >= int(cached.version)
 
     def _parse(self, body: Mapping[str, Any], accepted: SpecSource | None) -> ParsedJob:
         """Parse a job. Input that triggers a bug in validation affects only its own job, and as little as possible."""
-        meta, images = body["metadata"], (self._default_image, self._agent_image)
+        meta = body["metadata"]
+        images = (self._default_image, self._agent_image)
         try:
             return parse(body, *images, accepted, refusal=self._refusals.get(meta["uid"]))
         except Exception as error:

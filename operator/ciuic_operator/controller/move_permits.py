@@ -37,7 +37,8 @@ class MovePermits:
         For each flagged pod without one, return the seconds until it can ask again.
         """
         before = self._flagged.pop(world.job.uid, {})
-        flagged, delays = {}, {}
+        flagged = {}
+        delays = {}
         for pod in world.current_pods.values():
             node = world.nodes.get(pod.node or "")
             if node is None or node.fault_signal is None or node.termination or node.name in world.job.avoid_nodes:

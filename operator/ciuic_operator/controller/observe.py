@@ -155,7 +155,8 @@ class Observer:
         resources = await self.observe_resources(uid)
         if resources is None:
             return None
-        job, agents = resources.parsed.job, self.agents(uid)
+        job = resources.parsed.job
+        agents = self.agents(uid)
         world = replace(
             resources.world,
             agents={pod.uid: agents[pod.uid] for pod in resources.world.pods if pod.uid in agents},
@@ -282,7 +283,8 @@ class Observer:
         if not stuck:
             self._warning_cache.pop(job.uid, None)
             return {}
-        pod, now = min(stuck, key=lambda pod: pod.slot), self.clock()
+        pod = min(stuck, key=lambda pod: pod.slot)
+        now = self.clock()
         lookup = self._warning_cache.get(job.uid) or _WarningLookup(pod.uid, None, now, -math.inf)
         if now - lookup.checked_at >= EVENT_POLL_SECONDS:
             try:

@@ -113,12 +113,15 @@ def parse(
     reason. `refusal` counts as an error in the spec until the next edit.
     """
     stored = read_status(body.get("status") or {})
-    spec, error = None, spec_error
+    spec = None
+    error = spec_error
     if not spec_error:
         body = apply_class(body)
         spec, unknown_fields, error = _parse_spec(body.get("spec"))
-    metadata, status = body["metadata"], stored.status
-    generation, is_training = int(metadata.get("generation", 0)), status.state in TRAINING_STATES
+    metadata = body["metadata"]
+    status = stored.status
+    generation = int(metadata.get("generation", 0))
+    is_training = status.state in TRAINING_STATES
     build_job = partial(_build_job, metadata, status, default_image, agent_image)
     result = partial(
         ParsedJob, version=str(metadata["resourceVersion"]), stored=stored, awaits_class=awaits_class(body)
@@ -171,11 +174,13 @@ def _apply_live_settings(spec: JobSpec, raw_spec: Any) -> JobSpec:
 def _build_job(meta: Mapping[str, Any], status: JobStatus, default_image: str, agent_image: str, spec: JobSpec) -> Job:
     """Resolve the settings that have several sources, and collect all errors in the order in which they are
     reported."""
-    namespace, name = str(meta["namespace"]), str(meta["name"])
+    namespace = str(meta["namespace"])
+    name = str(meta["name"])
     labels, annotations, metadata_error = limit_metadata(meta)
 
     pod_errors = find_pod_errors(spec)
-    own_image, uses_trainer_image = None, False
+    own_image = None
+    uses_trainer_image = False
     if not pod_errors:
         own_image = spec.image or find_trainer_container(spec.pod_template or {}).get("image")
         uses_trainer_image = not own_image or own_image == default_image  # Another tag may be a user's own build.
@@ -296,7 +301,8 @@ def _find_device_count_error(spec: JobSpec) -> str | None:
 
 def _find_s3_error(spec: JobSpec) -> str | None:
     """Return an error if an input needs the S3 settings of a missing store, or if nothing uses these settings."""
-    checkpoint, url = spec.checkpoint, _find_s3_input(spec)
+    checkpoint = spec.checkpoint
+    url = _find_s3_input(spec)
     if checkpoint is None or checkpoint.path is None:
         if url:
             return f"access to {url} uses the S3 settings of spec.checkpoint, which has no path; set checkpoint.path"
@@ -347,7 +353,8 @@ def _parse_restart(annotations: Mapping[str, str]) -> tuple[str, RestartOptions,
 
 def _resolve_watchdog(spec: JobSpec, labels: Mapping[str, str]) -> tuple[bool, str | None]:
     """Return whether the watchdog is enabled, and any error. A "false" label overrides a spec.watchdog block."""
-    label, has_block = labels.get(names.LABEL_WATCHDOG), spec.watchdog is not None
+    label = labels.get(names.LABEL_WATCHDOG)
+    has_block = spec.watchdog is not None
     if label is None:
         return has_block, None
     if label not in ("true", "false"):

@@ -76,7 +76,8 @@ class PodCollector:
 
     def assess(self, uid: str) -> None:
         """Schedule or cancel the removal of a pod, after it or its node has changed."""
-        record, removal = self.find_pod(uid), None
+        record = self.find_pod(uid)
+        removal = None
         if record is None:
             self._exits.pop(uid, None)
         elif record.pod.server_identity == self.server_identity:
@@ -99,7 +100,8 @@ class PodCollector:
             await wait_for_event(self._changed, min(waits, default=None))
 
     async def _remove(self, uid: str) -> None:
-        record, (_, removal) = self.find_pod(uid), self._due.pop(uid)
+        record = self.find_pod(uid)
+        (_, removal) = self._due.pop(uid)
         if record is None or record.pod.deletion_grace_seconds == 0:  # Only a finalizer keeps such a pod.
             return
         try:

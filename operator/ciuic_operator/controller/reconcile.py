@@ -328,7 +328,8 @@ class Reconciler:
         observation = await self.observer.observe(loop.uid)
         if observation is None:
             return None
-        world, parsed = observation.world, observation.parsed
+        world = observation.world
+        parsed = observation.parsed
         # The warning costs a status write, which for a huge invalid job would load the API server.
         if loop.limits.is_slowed and world.pods:
             world = replace(world, is_slowed=True)
@@ -358,7 +359,8 @@ class Reconciler:
 
     def _log_plan(self, loop: _Loop, world: World, plan: Plan) -> None:
         """Count a plan, and log it if its reason is new."""
-        reason, status = str(plan.reason), plan.status
+        reason = str(plan.reason)
+        status = plan.status
         self.metrics.record_reconcile(reason)
         has_finished_before_startup = (
             not loop.has_been_active and status.state in TERMINAL and status == world.job.status

@@ -236,8 +236,10 @@ class GroupController:
             self._write_errors.pop(key, None)
 
     async def _change(self, job: Job, action: ChangeGroup) -> None:
-        scheduler, cache = action.scheduler, self._get_cache(job, action.scheduler)
-        resource, record = scheduler.resource, cache.find(job)
+        scheduler = action.scheduler
+        cache = self._get_cache(job, action.scheduler)
+        resource = scheduler.resource
+        record = cache.find(job)
         if action.operation is GroupOperation.CREATE:
             body = await self._build_group(job, scheduler)
             response = await self.kube.create_group(resource, job.namespace, body)

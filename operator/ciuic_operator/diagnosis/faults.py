@@ -160,7 +160,8 @@ def find_faults(world: World) -> list[Fault]:
     rank failures from oldest to newest. Errors that only say that another rank has failed come last.
     """
     detected: list[Fault] = []
-    current, reports = world.current_pods, world.reports
+    current = world.current_pods
+    reports = world.reports
     steps = world.total_steps or 0
     for slot in _find_unhealthy_slots(world):
         if slot not in current:
@@ -205,7 +206,8 @@ def received_sigterm(world: World, pod: Pod) -> bool:
 
 def _is_awaiting_restart(world: World, slot: int) -> bool:
     """Return whether a pod's trainer container is waiting to restart. A recent heartbeat overrides the pod status."""
-    pod, agent = world.current_pods[slot], world.slot_agents.get(slot)
+    pod = world.current_pods[slot]
+    agent = world.slot_agents.get(slot)
     has_heartbeat = agent is not None and agent.fresh
     is_down = pod.exit_code is not None or pod.waiting_reason in RESTART_WAIT_REASONS
     return is_down and pod.running_since is None and not has_heartbeat
@@ -213,7 +215,9 @@ def _is_awaiting_restart(world: World, slot: int) -> bool:
 
 def _find_unhealthy_slots(world: World) -> list[int]:
     """Return the slots that have no running pod or whose agent reports anything other than normally running ranks."""
-    current, reports, slots = world.current_pods, world.reports, range(world.job.nodes)
+    current = world.current_pods
+    reports = world.reports
+    slots = range(world.job.nodes)
     attempt = world.job.status.attempt
     unhealthy = {slot for slot in slots if slot not in current or _is_awaiting_restart(world, slot)}
     for slot, report in reports.items():
@@ -273,27 +277,37 @@ def classify_pod_fault(world: World, slot: int, pod: Pod | None) -> Fault:
     by_taint = pod.status_reason == "DeletionByTaintManager"
     has_no_node = pod.status_reason == "DeletionByPodGC"  # The node was removed from the cluster.
     if remedy := _suggest_eviction_remedy(pod.status_message):
-        reason, outcome = Reason.RESOURCES_EXCEEDED, f"was evicted: {pod.status_message}"
+        reason = Reason.RESOURCES_EXCEEDED
+        outcome = f"was evicted: {pod.status_message}"
     elif pod.status_reason in EVICTIONS:
         if pod.status_message:
             detail = f": {pod.status_message}"
-        reason, outcome = Reason.POD_EVICTED, f"was evicted ({pod.status_reason}){detail}"
+        reason = Reason.POD_EVICTED
+        outcome = f"was evicted ({pod.status_reason}){detail}"
     elif has_no_node or (node is not None and node.unreachable) or (by_taint and (node is None or not node.ready)):
-        reason, outcome = Reason.NODE_LOST, "was lost because its node is unavailable"
+        reason = Reason.NODE_LOST
+        outcome = "was lost because its node is unavailable"
     elif pod.deleting and node is not None and node.termination is not None:
-        reason, outcome = Reason.POD_EVICTED, f"was drained from a terminating node ({node.termination.describe()})"
+        reason = Reason.POD_EVICTED
+        outcome = f"was drained from a terminating node ({node.termination.describe()})"
     elif by_taint:
-        reason, outcome = Reason.POD_EVICTED, "was evicted because of a node taint"
+        reason = Reason.POD_EVICTED
+        outcome = "was evicted because of a node taint"
     elif pod.deleting and node is not None and node.fault_signal is not None:
-        reason, outcome = Reason.POD_DELETED, f"was deleted on a flagged node ({node.fault_signal.describe()})"
+        reason = Reason.POD_DELETED
+        outcome = f"was deleted on a flagged node ({node.fault_signal.describe()})"
     elif pod.deleting and pod.node in world.job.excluded_nodes:
-        reason, outcome = Reason.POD_DELETED, "was deleted to move it off an excluded node"
+        reason = Reason.POD_DELETED
+        outcome = "was deleted to move it off an excluded node"
     elif pod.deleting:
-        reason, outcome = Reason.POD_DELETED, "was deleted"
+        reason = Reason.POD_DELETED
+        outcome = "was deleted"
     elif received_sigterm(world, pod):
-        reason, outcome = Reason.POD_DELETED, "received SIGTERM"
+        reason = Reason.POD_DELETED
+        outcome = "received SIGTERM"
     else:
-        reason, outcome = Reason.POD_FAILED, f"terminated in phase {pod.phase}{detail}"
+        reason = Reason.POD_FAILED
+        outcome = f"terminated in phase {pod.phase}{detail}"
     return Fault(
         reason=reason,
         slot=slot,
@@ -311,7 +325,9 @@ def _build_container_fault(pod: Pod, detail: str) -> Fault:
     Its termination message takes precedence over the given detail.
     """
     detail = pod.exit_message or detail
-    cause, signature, remedy = join_sentences(detail, "The container restarted and lost its ranks."), None, None
+    cause = join_sentences(detail, "The container restarted and lost its ranks.")
+    signature = None
+    remedy = None
     if pod.oom_killed:  # On cgroup v2, every OOM kill ends like this, because the agent dies with the rank.
         cause = join_sentences("The container ran out of memory, and all of its ranks were killed.", detail)
         signature = signatures.OUT_OF_MEMORY
@@ -331,7 +347,8 @@ def _find_agent_faults(world: World, report: Report, pod: Pod, steps: int) -> li
 
     Exit code 0 before `steps` is a fault; pass 0 steps for a custom script.
     """
-    status, slot = world.job.status, pod.slot
+    status = world.job.status
+    slot = pod.slot
     if report.attempt < status.attempt:
         # Every agent acknowledged this attempt before it started, so an older number means that the agent lost its
         # state.
@@ -397,7 +414,8 @@ def describe_source(source_line: str) -> str:
 
 def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, steps: int) -> Fault:
     """Build the fault for a rank that has exited, with the error that its agent has found in its output."""
-    failure, code = report.failure, rank.exit_code or 0
+    failure = report.failure
+    code = rank.exit_code or 0
     reason, outcome = _classify_exit(code)
     if steps or rank.step:
         about = "about " if rank.relative_step else ""

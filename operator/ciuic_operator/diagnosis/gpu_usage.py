@@ -42,7 +42,8 @@ def find_idle_suspect(reports: Sequence[Report], stall_seconds: float) -> Suspec
     ranks = [rank for report in reports for rank in report.ranks]
     if any(rank.phase is not Phase.STEP or rank.exit_code is not None for rank in ranks):
         return None
-    gpus, steady_seconds = map_ranks_to_gpus(reports), max(MIN_STEADY_SECONDS, stall_seconds / 2)
+    gpus = map_ranks_to_gpus(reports)
+    steady_seconds = max(MIN_STEADY_SECONDS, stall_seconds / 2)
     idle = {rank for rank, gpu in gpus.items() if gpu.idle_seconds >= steady_seconds}
     busy = {rank for rank, gpu in gpus.items() if gpu.busy_seconds >= steady_seconds}
     idle_pods = sum(any(rank.rank in idle for rank in report.ranks) for report in reports)

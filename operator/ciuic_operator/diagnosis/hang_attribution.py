@@ -127,7 +127,8 @@ def _list_pending_collectives(stacks: Sequence[Stack]) -> list["_PendingCollecti
 def _awaits_lost_data(stack: Stack, peer: Stack) -> bool:
     """Return whether a rank waits in a collective that its peer has completed, as when a link fails during a
     transfer."""
-    completed, completed_by_peer = _map_last_completed(stack), _map_last_completed(peer)
+    completed = _map_last_completed(stack)
+    completed_by_peer = _map_last_completed(peer)
     peer_calls = set(peer.collectives)
     return any(
         completed[call.group] < call.number <= completed_by_peer.get(call.group, -1)

@@ -119,7 +119,8 @@ def find_stall(world: World) -> Stall | None:
 
     One rank within its timeout rules out a stall, because all the others may be waiting for it in a collective.
     """
-    status, agents = world.job.status, world.slot_agents
+    status = world.job.status
+    agents = world.slot_agents
     if len(agents) < world.job.nodes:
         return None
     stall: Stall | None = None
@@ -134,7 +135,8 @@ def find_stall(world: World) -> Stall | None:
                 continue
             if rank.exit_code is not None or _seconds_until_check(world, rank) > 0:
                 return None
-            seconds, timeout = _get_idle_seconds(rank), _get_timeout_seconds(world, rank)
+            seconds = _get_idle_seconds(rank)
+            timeout = _get_timeout_seconds(world, rank)
             if stall is None or seconds / timeout < stall.seconds / stall.limit_seconds:
                 phase = Phase.SCRIPT if is_phase_unknown(rank) else rank.phase
                 stall = Stall(rank=rank.rank, phase=phase, seconds=seconds, limit_seconds=timeout)

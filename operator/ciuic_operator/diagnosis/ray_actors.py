@@ -31,7 +31,8 @@ def attribute_failure(world: World, fault: Fault) -> Fault:
     report = world.reports[fault.slot]
     if report.ray is None or report.failure is None:
         return fault
-    failure, code = report.failure, report.failure.exit_code or 0
+    failure = report.failure
+    code = report.failure.exit_code or 0
     if code == UNKNOWN_SIGNAL_EXIT_CODE:
         outcome = "was killed by a signal"
     elif code < 0:

@@ -68,7 +68,8 @@ def find_root_cause(world: World, detected: list[Fault]) -> Fault:
 
 def make_lost_pod_fault(lost: tuple[PodOutage, ...]) -> Fault:
     """Build the fault for pods whose heartbeats reach neither the operator nor their peers."""
-    pod, seconds = lost[0].pod, lost[0].seconds
+    pod = lost[0].pod
+    seconds = lost[0].seconds
     cause = Fault(
         reason=Reason.POD_LOST,
         slot=pod.slot,

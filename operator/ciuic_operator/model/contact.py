@@ -34,7 +34,9 @@ class Contact:
     def record(self, report: Report, now: float, *, may_be_quiet: bool) -> None:
         if self.measure_age_seconds(now) > MAX_REPORT_AGE_SECONDS:
             self.stable_since = now
-        self.report, self.heard_at, self.quiet_until = report, now, now
+        self.report = report
+        self.heard_at = now
+        self.quiet_until = now
         if may_be_quiet:
             self.quiet_until += min(report.quiet_seconds, MAX_QUIET_SECONDS)
 

@@ -108,7 +108,8 @@ def _format_ratio(productive: int, total: int) -> str | None:
 
 
 def _downsample_marks(marks: tuple[ProgressMark, ...]) -> tuple[ProgressMark, ...]:
-    oldest, newest = marks[:RETAINED_OLDEST_MARKS], marks[RETAINED_OLDEST_MARKS:][-RETAINED_NEWEST_MARKS:]
+    oldest = marks[:RETAINED_OLDEST_MARKS]
+    newest = marks[RETAINED_OLDEST_MARKS:][-RETAINED_NEWEST_MARKS:]
     too_old = marks[-1].elapsed_milliseconds // BUCKET_MILLISECONDS - RETAINED_BUCKETS
     buckets: dict[int, tuple[ProgressMark, ...]] = {}
     for mark in marks[RETAINED_OLDEST_MARKS:-RETAINED_NEWEST_MARKS]:

@@ -233,7 +233,8 @@ def make_wait_plan(
 
 def keep_state(world: World, *, actions: tuple[Action, ...] = (), recheck_after: float = 1.0) -> Plan:
     """Build a plan that leaves the job's state, reason and message as they are, and continues its current wait."""
-    status, waiting = world.job.status, None
+    status = world.job.status
+    waiting = None
     if status.wait is not None:
         waiting = Waiting(kind=status.wait.kind)
     return Plan(
@@ -258,10 +259,12 @@ evidence."""
 
 def build_problem(world: World, reason: Reason, notice: Notice) -> Problem:
     """Complete a notice with the name and node of its pod, and with the catalog's remedy if it has none."""
-    pod_name, node = notice.pod or None, notice.node or None
+    pod_name = notice.pod or None
+    node = notice.node or None
     if notice.slot is not None and notice.slot in world.current_pods:
         pod = world.current_pods[notice.slot]
-        pod_name, node = pod_name or pod.name, node or pod.node
+        pod_name = pod_name or pod.name
+        node = node or pod.node
     remedy = notice.remedy
     if remedy is None and reason.entry.remedy is not None:
         remedy = reason.entry.remedy.en

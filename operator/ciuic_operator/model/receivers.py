@@ -55,7 +55,9 @@ def parse_receivers(text: str) -> tuple[Receiver, ...]:
 
 
 def _parse_receiver(entry: dict[str, Any]) -> Receiver:
-    name, kind, language = entry.get("name", ""), entry.get("type", ""), entry.get("language", "en")
+    name = entry.get("name", "")
+    kind = entry.get("type", "")
+    language = entry.get("language", "en")
     # The name is used in a file path and in a metric label.
     if not re.fullmatch(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?", str(name)) or len(name) > RECEIVER_NAME_MAX:
         raise ValueError(f"name {name!r} must be at most {RECEIVER_NAME_MAX} lowercase letters, digits and dashes")

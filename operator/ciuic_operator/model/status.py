@@ -101,7 +101,8 @@ class Observation(NamedTuple):
 def set_condition(status: JobStatus, kind: ConditionType, observed: Observation, now: datetime) -> JobStatus:
     """Add or replace a condition. Its transition time changes only together with its status."""
     conditions = {condition.type: condition for condition in status.conditions}
-    previous, since = conditions.get(kind), None
+    previous = conditions.get(kind)
+    since = None
     if previous is not None and previous.status == observed.status:
         if (previous.reason, previous.message) == (observed.reason, observed.message):
             return status
@@ -161,7 +162,8 @@ def append_lineage_link(status: JobStatus, link: Attempt) -> JobStatus:
     The store records only the attempts up to the last committed checkpoint. If a dropped attempt is newer than that,
     the next entry inherits its parent, restored checkpoint and skipped samples.
     """
-    links, committed = [*status.lineage, link], status.last_committed
+    links = [*status.lineage, link]
+    committed = status.last_committed
     while len(links) > MAX_LINEAGE_LINKS:
         dropped = links.pop(0)
         if committed is None or dropped.attempt > committed.attempt:

@@ -648,7 +648,8 @@ class World:
     @property
     def has_driver_succeeded(self) -> bool:
         """Return whether the command in slot 0 of a Ray job has succeeded without being asked to stop."""
-        head, status = self.reports.get(0), self.job.status
+        head = self.reports.get(0)
+        status = self.job.status
         if head is None or head.ray is None or head.attempt != status.attempt or head.terminating or status.stop:
             return False
         return {rank.exit_code for rank in head.ranks} == {0}

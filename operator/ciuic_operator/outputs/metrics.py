@@ -223,7 +223,8 @@ class Metrics:
     def __init__(self) -> None:
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self.registry = CollectorRegistry()
-        counter, gauge = partial(Counter, registry=self.registry), partial(Gauge, registry=self.registry)
+        counter = partial(Counter, registry=self.registry)
+        gauge = partial(Gauge, registry=self.registry)
         self._reconciles = counter("deepseekjob_reconciles", "Number of reconciles, by resulting reason.", ["reason"])
         self._errors = counter("deepseekjob_reconcile_errors", "Number of failed reconciles, by error type.", ["kind"])
         self._attempts = counter("deepseekjob_attempts_started", "Number of training attempts started.")

@@ -40,7 +40,8 @@ class Probes:
         self._listener = Listener(routes, LIMITS, functools.partial(metrics.record_drop, "metrics"))
         self._rendering = asyncio.Lock()
         self._rendering_rate = TokenBucket(RENDERED_BYTES_PER_SECOND, 8 * RENDERED_BYTES_PER_SECOND)
-        self._rendered, self._rendered_at = b"", 0.0
+        self._rendered = b""
+        self._rendered_at = 0.0
 
     def set_liveness_checks(self, checks: Mapping[str, Check]) -> None:
         """Set the liveness checks.

@@ -135,7 +135,8 @@ def rank_grace_seconds(world: World) -> int:
 
     Those that save after a slow step get half of the pod's grace period.
     """
-    job, grace = world.job, grace_seconds(world.job)
+    job = world.job
+    grace = grace_seconds(world.job)
     if saves_on_request(world) and STEPS_PER_STOP * get_step_seconds(world) > grace:
         return max(grace, termination_grace_seconds(job) // 2)
     return grace
@@ -265,7 +266,8 @@ def is_stopping_for(status: JobStatus, cause: StopCause) -> bool:
 
 def remove_ended_stop(world: World, plan: Plan) -> Plan:
     """Remove the record of a stop that has ended without a new attempt."""
-    status, stop = plan.status, plan.status.stop
+    status = plan.status
+    stop = plan.status.stop
     if stop is None:
         return plan
     has_ended = status.state in (*TERMINAL, State.SUSPENDED)
@@ -291,7 +293,8 @@ def list_attempt_pods(world: World) -> list[Pod]:
 
 def _renew_record(world: World, cause: StopCause, timeouts: Timeouts, pods: list[Pod]) -> Stop:
     """Return the persisted record with its deadline extended for active uploads, or a new record."""
-    status, stop = world.job.status, world.job.status.stop
+    status = world.job.status
+    stop = world.job.status.stop
     if cause is StopCause.FINISH:  # The completion time is all that this stop has to persist.
         stop = _make_record(cause, status.completion_time or timestamp(world.now), timeouts)
     elif stop is None or stop.cause is not cause or seconds_since(stop.since, world.now) < -timeouts.initial:

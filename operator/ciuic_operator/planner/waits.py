@@ -72,7 +72,8 @@ def supervise_wait(world: World, plan: Plan) -> Plan:
     overdue, pods = _find_overdue_wait(world, plan)
     if overdue is not None and overdue.kind.escalation is Escalation.REPLACE_PODS and pods:
         plan = _replace_pods(world, overdue, pods) or plan
-    wait, recheck_seconds = _build_wait(world, plan), plan.recheck_after
+    wait = _build_wait(world, plan)
+    recheck_seconds = plan.recheck_after
     if wait is not None and wait.deadline is not None and not is_overdue(wait, world.now):
         recheck_seconds = min(recheck_seconds, (parse_time(wait.deadline) - world.now).total_seconds())
     status = update_status(plan.status, wait=wait, wait_series_since=_find_series_start(world, wait))
@@ -82,7 +83,8 @@ def supervise_wait(world: World, plan: Plan) -> Plan:
 
 def _find_overdue_wait(world: World, plan: Plan) -> tuple[Wait | None, tuple[Pod, ...]]:
     """Return the persisted wait if it has missed its deadline, and the pods that the plan still awaits for it."""
-    wait, waiting = world.job.status.wait, plan.waiting
+    wait = world.job.status.wait
+    waiting = plan.waiting
     if wait is None or not _has_missed_deadline(world, wait):
         return None, ()
     if waiting is None or waiting.kind is not wait.kind:
@@ -99,7 +101,8 @@ def _replace_pods(world: World, wait: Wait, pods: tuple[Pod, ...]) -> Plan | Non
     """
     if has_tried_another_node(world) or would_lose_snapshot(world, pods):
         return None
-    first, cause = pods[0], "a pod was blocked on it"
+    first = pods[0]
+    cause = "a pod was blocked on it"
     status = exclude_node(
         world, world.job.status, first.node or "", ExclusionReason.POD_NOT_STARTED, cause, required=False
     )
@@ -113,7 +116,8 @@ def _check_wait(world: World, status: JobStatus, overdue: Wait | None, pods: tup
 
     The warning stays until the end.
     """
-    wait, warning = status.wait, find_warning(status, Reason.WAIT_OVERDUE)
+    wait = status.wait
+    warning = find_warning(status, Reason.WAIT_OVERDUE)
     if wait is None or wait.kind.escalation is Escalation.NONE:
         return None
     if is_blocked(status) or is_blocked(world.job.status) or find_warning(status, Reason.NO_PROGRESS) is not None:
@@ -138,7 +142,9 @@ def check_stuck_pods(world: World, _status: JobStatus) -> Notice | None:
 
 
 def _build_wait(world: World, plan: Plan) -> Wait | None:
-    state, before, now = plan.status.state, world.job.status.wait, timestamp(world.now)
+    state = plan.status.state
+    before = world.job.status.wait
+    now = timestamp(world.now)
     if state in TERMINAL or (state is State.RUNNING and plan.waiting is None):
         return None
     waiting = plan.waiting or Waiting(kind=WaitKind.OPERATOR)

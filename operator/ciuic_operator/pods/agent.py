@@ -42,7 +42,8 @@ from . import sizing
 AGENT_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_agent")
 COPY_TARGET = "/target"
 INHERITED_RESOURCES = ("cpu", "memory", "ephemeral-storage")
-SHM_VOLUME, SHM_PATH = "shm", "/dev/shm"
+SHM_VOLUME = "shm"
+SHM_PATH = "/dev/shm"
 DISK_VOLUME = "ciuic-disk"
 """This volume has no size limit and adds nothing to the pod's requests, because the size of a save is known only once
 the script runs. The agent uses only the space that the job leaves free."""

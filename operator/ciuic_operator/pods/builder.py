@@ -213,7 +213,8 @@ def _build_index_variables(index: PackageIndex) -> list[dict[str, Any]]:
 
 def _build_resources(job: Job) -> dict[str, Any]:
     amounts: dict[str, str] = {}
-    accelerator, rdma = job.spec.vendor.resource, job.spec.network.rdma
+    accelerator = job.spec.vendor.resource
+    rdma = job.spec.network.rdma
     if accelerator is not None and not (job.claims.has_accelerators or _requests_fractional_device(job, accelerator)):
         amounts[accelerator] = str(job.spec.ranks_per_node)
     if rdma.resource_name:
@@ -310,7 +311,8 @@ def _add_security_defaults(job: Job, pod: PodBody) -> None:
 
 def _needs_root(job: Job) -> bool:
     """Return whether to run the trainer as root. A custom image's user is only changed on request."""
-    rdma, cache = job.spec.network.rdma, job.spec.cache
+    rdma = job.spec.network.rdma
+    cache = job.spec.cache
     if rdma.run_as_root is not None:
         return rdma.run_as_root
     if not job.uses_trainer_image or selects_non_root_user(job.spec.effective_template):

@@ -43,7 +43,8 @@ def add_default_requests(job: Job, pod: PodBody, trainer: dict[str, Any], snapsh
     annotations.pop(ANNOTATION, None)  # Discard any value from the pod template.
     if job.quota_scheduler is not None:  # A queue never admits a job that requests a resource without a quota.
         return
-    resources, defaults = trainer["resources"], {}
+    resources = trainer["resources"]
+    defaults = {}
     # A fraction of a GPU has another resource name. Many such pods share one node.
     if job.claims.has_accelerators or job.spec.vendor.resource in resources.get("limits", {}):
         defaults["cpu"] = str(CPUS_PER_DEVICE * job.spec.ranks_per_node)

@@ -44,7 +44,9 @@ def add_output_volume(pod_spec: dict[str, Any], trainer: dict[str, Any], directo
 
 def explain_privileges(job: Job) -> str:
     """Say which settings keep a job from meeting the `restricted` standard, and how to avoid each of them."""
-    rdma, cache, hints = job.spec.network.rdma, job.spec.cache, []
+    rdma = job.spec.network.rdma
+    cache = job.spec.cache
+    hints = []
     if rdma.mode is RdmaMode.HOST_NETWORK:
         hints.append("network.rdma.mode HostNetwork needs the node's network; other modes do not.")
     if rdma.mode is not RdmaMode.DISABLED and rdma.run_as_root is not False:

@@ -18,12 +18,14 @@ class SteadyClock:
     ) -> None:
         self._wall_clock = wall_clock
         self._monotonic = monotonic
-        self._current, self._updated_at = wall_clock(), monotonic()
+        self._current = wall_clock()
+        self._updated_at = monotonic()
 
     def __call__(self) -> datetime:
         """Return the current UTC time, which never goes backward."""
         now = self._monotonic()
-        elapsed, self._updated_at = now - self._updated_at, now
+        elapsed = now - self._updated_at
+        self._updated_at = now
         offset = (self._wall_clock() - self._current).total_seconds() - elapsed
         max_correction = MAX_SLEW_RATE * elapsed
         self._current += timedelta(seconds=elapsed + max(-max_correction, min(offset, max_correction)))

@@ -69,7 +69,8 @@ def admit_job(job_json: bytes, stored: _StoredJob | None = None) -> JsonObject:
     except msgspec.ValidationError:
         # Either the update removes the label, or the job is malformed and schema validation will name the field.
         return {"allowed": True}
-    path, checkpoint = job.metadata.labels.checkpoint_path, job.spec.checkpoint
+    path = job.metadata.labels.checkpoint_path
+    checkpoint = job.spec.checkpoint
     patch: list[JsonObject] = [{"op": "remove", "path": format_label_pointer(LABEL)}]
     if checkpoint is None:
         patch.append({"op": "add", "path": "/spec/checkpoint", "value": {"path": path}})

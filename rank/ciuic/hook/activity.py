@@ -61,7 +61,8 @@ class _ForwardProbe:
 
     def poll(self) -> bool:
         """Return whether a forward pass has started since the previous call."""
-        has_fired, self._has_fired = self._has_fired, False
+        has_fired = self._has_fired
+        self._has_fired = False
         with self._lock:
             if self._is_hook_allowed:
                 self._hooks[_HOOK_ID] = self._on_forward

@@ -223,11 +223,14 @@ class CheckpointEvents:
         self._has_unsecured_save = False
         self._wait_for_agent(STAGE_TIMEOUT_SECONDS)
 
-        self._is_loading, self._refusal = False, None
-        self._has_stepped, self._injected = False, None
+        self._is_loading = False
+        self._refusal = None
+        self._has_stepped = False
+        self._injected = None
         self._is_own_resume = bool(requested) and not self._briefing.automatic_directory
         self._forget_state()
-        self.resume_obstacle, self._inexact_setting = new.find_resume_obstacle(stages) or obstacle, None
+        self.resume_obstacle = new.find_resume_obstacle(stages) or obstacle
+        self._inexact_setting = None
 
         previous = new.previous
         if previous is None or (previous.checkpoint is None and previous.step <= previous.offset):
@@ -317,7 +320,8 @@ class CheckpointEvents:
             return False
         if not isinstance(error.filename, (str, os.PathLike)):
             return False
-        path, checkpoint = Path(error.filename).resolve(), Path(injected).resolve()
+        path = Path(error.filename).resolve()
+        checkpoint = Path(injected).resolve()
         return path.is_relative_to(checkpoint) and checkpoint.is_dir() and str(path) not in self.remote_files
 
     def _wait_for_report(self) -> None:
@@ -384,7 +388,8 @@ class CheckpointEvents:
         """Remember the last completed step, real or counted. The heartbeats call this, and it does no I/O."""
         self._is_loading = self._is_loading and job_step <= self._job_step
         self._has_stepped = self._has_stepped or job_step > self._job_step
-        self._job_step, self._training_thread = job_step, threading.get_ident()
+        self._job_step = job_step
+        self._training_thread = threading.get_ident()
 
     @guarded
     def report_first_step(self, job_step: int) -> None:
@@ -431,7 +436,8 @@ class CheckpointEvents:
 
     def _expects_saved_state(self) -> bool:
         """Return whether the restored checkpoint was loaded to resume from it, and with the world size of its save."""
-        digest, (_, world_size) = self._digest, _read_rank()
+        digest = self._digest
+        (_, world_size) = _read_rank()
         if digest is None or digest.world_size != world_size or self._list_loaded_steps() != [digest.step]:
             return False
         has_script_resumed = self.has_loaded and (self._refusal is None or self._is_own_resume)
@@ -459,7 +465,8 @@ class CheckpointEvents:
         Args:
             batch: Tensors or text, in any nesting of mappings, lists, tuples and dataclasses.
         """
-        is_awaited, self._awaits_batch = self._awaits_batch, False
+        is_awaited = self._awaits_batch
+        self._awaits_batch = False
         if is_awaited and (checksum := batch_digest.compute_checksum(batch)) is not None:
             first, *later = *self._observations.batches, records.BatchDigest(self._job_step, *_read_rank(), checksum)
             self._update(batches=(first, *later[-records.MAX_BATCHES :]))
@@ -535,7 +542,8 @@ class CheckpointEvents:
     def has_saved_step(self, job_step: int) -> bool:
         """Return whether the framework has saved this step, or has begun an asynchronous save of it."""
         observations = self._observations
-        save, is_writing = observations.save, len(observations.open_saves) > len(self._failed_saves)
+        save = observations.save
+        is_writing = len(observations.open_saves) > len(self._failed_saves)
         if is_writing and self._step_at_last_save == job_step:
             return True
         return save is not None and save.scope is not Scope.FILES and save.step == job_step
@@ -594,7 +602,8 @@ class CheckpointEvents:
 
     def _name_directory(self, directory: PathLike) -> None:
         """Make `directory` a checkpoint directory, unless the job or the running stage already has one."""
-        directory, known = _resolve(directory), self._observations.directories
+        directory = _resolve(directory)
+        known = self._observations.directories
         if os.environ.get(records.DIRECTORY_ENV) or self.stage_directory:
             return
         if not self._is_watched(directory) and len(known) < MAX_ENTRIES:
@@ -645,11 +654,13 @@ class CheckpointEvents:
         elif defect:
             self.warn(*defect)
         if self.is_follower:  # Other roles may have yet to save.
-            scope, step = Scope.FILES, None
+            scope = Scope.FILES
+            step = None
         with self._lock:
             if path not in self._observations.open_saves:
                 return
-            begun, open_saves = self._begun.get(path), self._close_save(path)
+            begun = self._begun.get(path)
+            open_saves = self._close_save(path)
             self._begun = {other: save for other, save in self._begun.items() if other in open_saves}
             # If the framework reports its checkpoints, anything else is another file.
             if begun is None or (scope is Scope.FILES and self._is_reporting_stage):
@@ -761,7 +772,8 @@ class CheckpointEvents:
 
     def is_restored(self, path: PathLike) -> bool:
         """Return whether a path is the restored checkpoint or a part of it."""
-        restored, briefing = self._restored_path, self._briefing
+        restored = self._restored_path
+        briefing = self._briefing
         if not restored:  # No save was declared.
             return briefing.saved_steps.get(_resolve(path)) == briefing.step
         return Path(path).resolve().is_relative_to(Path(restored).resolve())

@@ -34,7 +34,9 @@ PAUSE_FACTOR = 500
 DEVICE_BYTES_PER_SECOND = 1e12
 FINAL_WAIT_SECONDS = 2.0
 PUBLISH_INTERVAL_SECONDS = 1.0
-MAX_TENSORS, MAX_OPTIMIZERS, MAX_KEPT_BYTES = 100_000, 8, 16 * 2**20
+MAX_TENSORS = 100_000
+MAX_OPTIMIZERS = 8
+MAX_KEPT_BYTES = 16 * 2**20
 FATAL_AFTER_SECONDS = 600.0
 """A script has this long to restore finite weights or to continue with another model."""
 MIN_LOSS_SCALE = 1e-6
@@ -69,7 +71,8 @@ class _Watch:
         event = None
         if result.is_cuda:
             cuda = sys.modules["torch"].cuda
-            stream, result = cuda.current_stream(result.device), result.to("cpu", non_blocking=True)
+            stream = cuda.current_stream(result.device)
+            result = result.to("cpu", non_blocking=True)
             event = cuda.Event()
             event.record(stream)
         self.readings.append((result, event, receive))
@@ -116,14 +119,18 @@ class DivergenceMonitor:
         watch = self._watches.get(optimizer) or self._watches.setdefault(optimizer, _Watch())
         started_seconds = time.thread_time()
         if time.monotonic() >= self._due_at_seconds or checkpoints.last_save is not self._save:
-            self._round, self._save, self._due_at_seconds = self._round + 1, checkpoints.last_save, time.monotonic()
+            self._round = self._round + 1
+            self._save = checkpoints.last_save
+            self._due_at_seconds = time.monotonic()
         key = next((id(group["params"][0]) for group in optimizer.param_groups if group["params"]), 0)
         is_due = watch.rounds.get(key) != self._round
         if self._record.is_fatal or not (is_due or watch.readings) or is_capturing():
             return
         if is_due:
             if len(watch.rounds) + len(watch.finite_steps) > MAX_TENSORS:
-                watch.rounds, watch.finite_steps, watch.nan_since_seconds = {}, {}, {}
+                watch.rounds = {}
+                watch.finite_steps = {}
+                watch.nan_since_seconds = {}
             watch.rounds[key] = self._round
             if not any(frame.f_code.co_name in _RATE_FINDERS for frame, _ in traceback.walk_stack(None)):
                 self._request_weights(optimizer, watch, step, time.monotonic())
@@ -163,7 +170,8 @@ class DivergenceMonitor:
         if watch not in self._trained and not self._has_other_work:
             self._has_other_work = self._subject == "weights" or len(self._trained) >= MAX_OPTIMIZERS
             self._trained.add(watch)
-        since, was_finite = watch.nan_since_seconds, not watch.nan_since_seconds
+        since = watch.nan_since_seconds
+        was_finite = not watch.nan_since_seconds
         for key, is_nan in zip(is_trained, has_nan):
             if not is_nan:
                 watch.finite_steps[key] = step
@@ -241,7 +249,9 @@ class DivergenceMonitor:
     def _report(self, subject: str, record: Divergence) -> None:
         if record.cause and record.cause != self._record.cause:
             log(f"{record.cause}.")
-        self._subject, self._record, self._published_at_seconds = subject, record, time.monotonic()
+        self._subject = subject
+        self._record = record
+        self._published_at_seconds = time.monotonic()
         directory = get_attempt_dir()
         if checkpoints.is_follower and Fact.REPORTING_STAGE.read(directory):  # Only the driver knows the job's steps.
             record = replace(record, step=None, finite_step=None)

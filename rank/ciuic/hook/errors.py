@@ -71,7 +71,8 @@ def find_root(error: BaseException) -> BaseException:
 def list_chain(error: BaseException, *, with_handled: bool = True) -> list[BaseException]:
     """Return an exception, its causes, those that it wraps and, if `with_handled`, those during whose handling it
     occurred."""
-    chain, seen = [error], {id(error)}
+    chain = [error]
+    seen = {id(error)}
     for current in chain:
         related = [current.__cause__, *_list_wrapped(current)]
         if with_handled:

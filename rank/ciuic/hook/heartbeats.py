@@ -83,7 +83,8 @@ class Heartbeats:
             step: The number of steps that the loop has already completed.
             is_real: Pass False if `step` may not be the script's own step. It is then no evidence about a resume.
         """
-        self._owner, self._counted_offset = id(owner), None
+        self._owner = id(owner)
+        self._counted_offset = None
         self._connect()
         writer = self._get_writer()
         if is_real and not checkpoints.is_follower:
@@ -132,7 +133,8 @@ class Heartbeats:
                 return
             if writer.current.phase is not Phase.STEP:
                 writer.enter(Phase.STEP)
-            loss, self._loss = self._loss, None
+            loss = self._loss
+            self._loss = None
             writer.step(step, loss=loss)
 
     @guarded
@@ -186,7 +188,8 @@ class Heartbeats:
         """
         if writer := self._get_writer():
             if "loss" in logs:
-                loss, norm = float(logs["loss"]), _as_number(logs.get("grad_norm"))
+                loss = float(logs["loss"])
+                norm = _as_number(logs.get("grad_norm"))
                 writer.set_optimizer_metrics(_as_number(logs.get("learning_rate")), norm)
                 writer.step(writer.current.step, loss=loss)
                 divergence.note_metrics(self.step, {"loss": loss, "gradient_norm": norm})

@@ -134,7 +134,8 @@ class Installer:
         group = WrapperGroup(partial(self._report_failure, adapter.name, framework))
 
         def attach(function: Callable[[Any], object], module: Any) -> None:
-            outer, WrapperGroup.attaching = WrapperGroup.attaching, group
+            outer = WrapperGroup.attaching
+            WrapperGroup.attaching = group
             try:
                 if adapter.name not in self._uses:
                     self._report(adapter.name, *assess_versions(adapter))

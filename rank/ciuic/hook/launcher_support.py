@@ -206,13 +206,15 @@ def configure_torchrun(topology: Topology, config: Any) -> None:
         )
         host = f"[{topology.master_addr}]" if ":" in topology.master_addr else topology.master_addr
         config.min_nodes = config.max_nodes = topology.nodes
-        config.rdzv_backend, config.rdzv_endpoint = "static", f"{host}:{topology.master_port}"
+        config.rdzv_backend = "static"
+        config.rdzv_endpoint = f"{host}:{topology.master_port}"
         config.rdzv_configs["rank"] = topology.node_rank
 
 
 def _make_standalone(config: Any) -> None:
     config.min_nodes = config.max_nodes = 1
-    config.rdzv_backend, config.rdzv_endpoint = "c10d", "localhost:0"
+    config.rdzv_backend = "c10d"
+    config.rdzv_endpoint = "localhost:0"
 
 
 def print_torchrun_exception(original: Callable[..., Any], kind: type, error: BaseException, traceback: object) -> None:
@@ -246,7 +248,8 @@ def select_accelerate_mode(options: Any) -> None:
         return
     if options.cpu or options.use_cpu or os.environ.get(rank_env.ACCELERATOR) == "cpu":
         os.environ["ACCELERATE_USE_CPU"] = "true"
-    options.multi_gpu, options.cpu = True, False
+    options.multi_gpu = True
+    options.cpu = False
 
 
 def configure_deepspeed(topology: Topology, directory: Path, options: Any) -> None:
@@ -260,7 +263,8 @@ def configure_deepspeed(topology: Topology, directory: Path, options: Any) -> No
         log("this deepspeed launcher needs SSH to start several pods; use torchrun, or DeepSpeed 0.14.5 or later")
     options.no_ssh = options.no_ssh_check = True
     if not options.master_addr:
-        options.master_addr, options.master_port = topology.master_addr, topology.master_port
+        options.master_addr = topology.master_addr
+        options.master_port = topology.master_port
     if getattr(options, "node_rank", -1) < 0:
         options.node_rank = topology.node_rank
 

@@ -44,7 +44,8 @@ class PendingFiles:
 
     @guarded
     def _watch(self) -> None:
-        attempt_dir, self._directories = Path(os.environ.get(ATTEMPT_DIR, "")), ()
+        attempt_dir = Path(os.environ.get(ATTEMPT_DIR, ""))
+        self._directories = ()
         if not Fact.PENDING_OWN_SAVE.read(attempt_dir):
             return
         briefing = read_instruction(attempt_dir, Briefing)

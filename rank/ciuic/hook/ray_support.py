@@ -38,7 +38,8 @@ from .activity import ActivitySampler
 from .checkpoints import checkpoints
 from .patching import after_import, before_call, get_argument
 
-DRIVER_MODE, WORKER_MODE = 0, 1
+DRIVER_MODE = 0
+WORKER_MODE = 1
 """These are the values of Ray's SCRIPT_MODE and WORKER_MODE."""
 IDLE_TITLE = "ray::IDLE"
 RELAY_TIMEOUT_SECONDS = 300.0
@@ -101,7 +102,8 @@ def _attach_worker(module: Any) -> None:
 
 
 def _register_connection(*args: Any, **kwargs: Any) -> None:
-    mode, directory = get_argument(args, kwargs, 2, "mode", WORKER_MODE), get_attempt_dir()
+    mode = get_argument(args, kwargs, 2, "mode", WORKER_MODE)
+    directory = get_attempt_dir()
     if mode == WORKER_MODE and is_member():
         _get_member().update(role=RayRole.WORKER)
     if mode != DRIVER_MODE or _is_ray_program() or not ray_cluster.get_directory(directory).exists():
@@ -219,7 +221,8 @@ def run_in_all_pods(function: Callable[..., Any], *args: Any) -> list[Any]:
         return [function(*args)]
     relays = _start_relays(ray)
     calls = [(relay, relay.call.remote(function, *args)) for relay in relays]
-    results, deadline = [function(*args)], time.monotonic() + RELAY_TIMEOUT_SECONDS
+    results = [function(*args)]
+    deadline = time.monotonic() + RELAY_TIMEOUT_SECONDS
     for relay, call in calls:
         try:
             results.append(ray.get(call, timeout=max(1.0, deadline - time.monotonic())))
@@ -237,7 +240,8 @@ def _start_relays(ray: Any) -> list[Any]:
     global _relays
     if _relays is None:
         strategies = importlib.import_module("ray.util.scheduling_strategies")
-        own_node, actor = ray.get_runtime_context().get_node_id(), ray.remote(num_cpus=0)(Relay)
+        own_node = ray.get_runtime_context().get_node_id()
+        actor = ray.remote(num_cpus=0)(Relay)
         _relays = [
             actor.options(scheduling_strategy=strategies.NodeAffinitySchedulingStrategy(node["NodeID"], False)).remote()
             for node in ray.nodes()

@@ -67,7 +67,8 @@ def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Com
     checked: list[range] = []  # The commands before each `||`. Those after them handle their failure.
     for token in tokens:
         if token == "{" and len(words) == 2 and words[0] == "function":
-            functions[words[1]], words = _parse_block(tokens, "}", functions), []
+            functions[words[1]] = _parse_block(tokens, "}", functions)
+            words = []
             continue
         is_keyword = not words and token in (*_BLOCK_ENDS, *_LIST_ENDS, "then", "!")
         if not is_keyword and token not in ("||", "&&", "|", "|&", ";", "&", "\n", "(", ")"):
@@ -92,7 +93,8 @@ def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Com
             while checked:
                 _mark_tolerated(commands, checked.pop())
             if list_start < len(commands):
-                previous_start, list_start = list_start, len(commands)
+                previous_start = list_start
+                list_start = len(commands)
             if token == end:
                 break
     return commands
@@ -114,7 +116,8 @@ def _measure_match(command: _Command, arguments: list[str]) -> int:
         del words[0]
     for start, word in enumerate(words):
         if (name := word.rpartition("/")[2]) in programs:  # A wrapper, such as `env`, has replaced itself.
-            words, arguments = [name, *words[start + 1 :]], arguments[programs.index(name) :]
+            words = [name, *words[start + 1 :]]
+            arguments = arguments[programs.index(name) :]
             break
     pattern = " ".join(map(_to_pattern, words)).replace(" *", "*")
     text = " ".join([arguments[0].rpartition("/")[2], *arguments[1:]])

@@ -123,7 +123,8 @@ def _report_step(original: Callable[..., Any], /, *args: Any, **metrics: Any) ->
 def _register_command_line(process: registration.Registration) -> None:
     """Record whether this process is a launcher or another program, as far as its command line shows that."""
     arguments = os.fsdecode(Path("/proc/self/cmdline").read_bytes()).split("\0")[1:-1]
-    program, launcher = find_program(arguments), find_launcher(arguments)
+    program = find_program(arguments)
+    launcher = find_launcher(arguments)
     if (launcher or frameworks.is_front_end(program)) and "LOCAL_RANK" not in os.environ:
         launcher_support.remove_node_position()
     if launcher:

@@ -37,8 +37,11 @@ from ciuic.tensor_digest import Segment, compute_digest
 
 from .patching import is_capturing
 
-MAX_OPTIMIZERS, MAX_TENSORS, MAX_NAMES = 8, 1024, 3
-MIN_SIGNS, MAX_SIGNS = 32, 64
+MAX_OPTIMIZERS = 8
+MAX_TENSORS = 1024
+MAX_NAMES = 3
+MIN_SIGNS = 32
+MAX_SIGNS = 64
 RATE_TOLERANCE = 0.05
 """Many loops save before they set the learning rate of the next step."""
 MIN_SAVED_FRACTION = 0.1
@@ -97,10 +100,15 @@ def _parse_digest(entry: dict[str, Any]) -> OptimizerDigest:
 def find_wrong_tensors(saved: OptimizerDigest, current: OptimizerDigest) -> tuple[list[int], str]:
     """Return the indexes of the tensors that provably have diverged or have not been restored, and what is wrong with
     them."""
-    diverged, stale, replaced, similar, certain = [], [], [], [], []
+    diverged = []
+    stale = []
+    replaced = []
+    similar = []
+    certain = []
     known = set(saved.tensors.values())  # A script that collects its parameters in a set changes their order.
     for index, now in current.tensors.items():
-        then, initial = saved.tensors[index], saved.initial_tensors[index]
+        then = saved.tensors[index]
+        initial = saved.initial_tensors[index]
         if "n" in now.signs and "n" not in initial.signs:
             diverged.append(index)
         if now.weight == then.weight or now in known:
@@ -255,7 +263,8 @@ def _name_tensors(tensors: Sequence[Any]) -> str:
 
     This is slow, but only follows a mismatch.
     """
-    module_class, names = sys.modules["torch"].nn.Module, dict[int, str]()
+    module_class = sys.modules["torch"].nn.Module
+    names = dict[int, str]()
     modules = [item for item in gc.get_objects() if issubclass(type(item), module_class) and "_modules" in vars(item)]
     for module in sorted(modules, key=lambda item: len(list(item.modules()))):  # The outermost one has the full name.
         names.update((id(tensor), name) for name, tensor in module.named_parameters())
@@ -285,7 +294,8 @@ class StateTracker:
 
     def __init__(self, saved: str = "", *, has_stage: bool = False) -> None:
         """`saved` is this rank's digest from the restored checkpoint."""
-        self._saved_text, self._has_stage = saved, has_stage
+        self._saved_text = saved
+        self._has_stage = has_stage
         self._saved: list[OptimizerDigest] = []
         """The restored digests that no optimizer has been compared with yet."""
         self._runs: WeakKeyDictionary[Any, _Run | None] = WeakKeyDictionary()
@@ -341,7 +351,8 @@ class StateTracker:
         tensors = {index: TensorDigest(*pairs[index], _read_signs(parts[index])) for index in indexes}
         steps = (item.get("step", 0) for item in optimizer.state.values() if isinstance(item, Mapping))
         position, horizon = self._read_schedule(optimizer)
-        frozen, rates = sorted(self._find_frozen(optimizer)), _read_rates(optimizer)
+        frozen = sorted(self._find_frozen(optimizer))
+        rates = _read_rates(optimizer)
         return OptimizerDigest(
             layout=_combine(type(optimizer).__name__, [tuple(local.shape) for local in parts]),
             total=_combine(pairs, flat_states) if is_readable else "",
@@ -359,7 +370,8 @@ class StateTracker:
 
     def _list_candidates(self, current: OptimizerDigest | None) -> list[OptimizerDigest]:
         """Return the restored digests of optimizers with the same kind and shapes."""
-        text, self._saved_text = self._saved_text, ""
+        text = self._saved_text
+        self._saved_text = ""
         if text:
             self._saved = [_parse_digest(entry) for entry in json.loads(text) if "total" in entry]
         return [saved for saved in self._saved if current is not None and saved.layout == current.layout]
@@ -391,12 +403,14 @@ class StateTracker:
         run = self._runs[optimizer]
         if run is None:
             return None
-        earlier, run.frozen = run.frozen, self._find_frozen(optimizer)
+        earlier = run.frozen
+        run.frozen = self._find_frozen(optimizer)
         if earlier != run.frozen and (earlier ^ run.frozen) & (earlier ^ set(run.first.initial_frozen or ())):
             run.first = replace(run.first, initial_frozen=None)  # A tensor has returned to its initial setting.
         if run.first_rates is None or is_capturing():
             return None
-        rates, run.first_rates = [run.first_rates, _read_rates(optimizer)], None
+        rates = [run.first_rates, _read_rates(optimizer)]
+        run.first_rates = None
         if len(run.first.initial_rates) < 2:
             run.first = replace(run.first, initial_rates=rates)
         elif self.may_mismatch and has_reset_schedule(run.first, rates, *self._read_schedule(optimizer)):
@@ -406,7 +420,8 @@ class StateTracker:
 
     def _begin_run(self, optimizer: Any) -> Comparison | None:
         """Read an optimizer's state before its first update, and compare it with the restored digest that fits best."""
-        self._optimizer_count, self._thread = self._optimizer_count + 1, threading.get_ident()
+        self._optimizer_count = self._optimizer_count + 1
+        self._thread = threading.get_ident()
         self._runs[optimizer] = None  # After an error, this optimizer is left alone.
         current = self._read(optimizer)
         candidates = self._list_candidates(current)
@@ -452,12 +467,16 @@ class StateTracker:
             return  # Another thread saves an older copy, while the training continues.
         if content is not None and not self.is_training_state(content):
             return
-        self._saved, self._taken, taken = [], [], []
+        self._saved = []
+        self._taken = []
+        taken = []
         for optimizer, run in self._runs.items():
             digest = self._read(optimizer)
             if run is None or digest is None or digest.tensors.keys() != run.first.tensors.keys():
                 return
-            first, frozen, initial_frozen = run.first, set(digest.frozen), run.first.initial_frozen
+            first = run.first
+            frozen = set(digest.frozen)
+            initial_frozen = run.first.initial_frozen
             if len(self._runs) > 1 or len(frozen) == len(self._list_weights(optimizer)):
                 # A GAN freezes one model while it trains the other, so the setting at the last update counts too.
                 frozen &= run.frozen

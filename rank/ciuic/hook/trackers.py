@@ -175,7 +175,8 @@ class _Mlflow:
         return value if isinstance(result, str) else result
 
     def _log_batch(self, original: Callable[..., Any], client: Any, /, *args: Any, **kwargs: Any) -> Any:
-        run, parameters = get_argument(args, kwargs, 0, "run_id"), get_argument(args, kwargs, 2, "params")
+        run = get_argument(args, kwargs, 0, "run_id")
+        parameters = get_argument(args, kwargs, 2, "params")
         if parameters:
             accepted = [each for each in parameters if not self._is_changed(run, each.key, each.value)]
             args, kwargs = replace_argument(args, kwargs, 2, "params", accepted)

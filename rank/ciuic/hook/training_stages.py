@@ -104,7 +104,8 @@ class NewStage:
         self.stage = replace(self.stage, identity=previous.identity, offset=previous.offset, directory=directory)
 
     def _find_previous_stage(self, requested: str) -> TrainingStage | None:
-        restored, taken = self._briefing.stages, {earlier.identity for earlier in self._finished}
+        restored = self._briefing.stages
+        taken = {earlier.identity for earlier in self._finished}
         for earlier in restored:
             if earlier.identity == self.stage.identity and earlier.identity not in taken:
                 return earlier

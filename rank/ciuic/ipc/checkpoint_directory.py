@@ -21,8 +21,10 @@ from ciuic.protocol.variables import RESUME_STEP_ENV as RESUME_STEP_ENV
 from ciuic.protocol.variables import build_resume_variables as build_resume_variables
 
 STATE_PREFIX = ".ciuic"
-MAX_STAGES, MAX_BATCHES = 64, 32
-MAX_DIGESTS, MAX_DIGEST_CHARACTERS = 32, 400_000
+MAX_STAGES = 64
+MAX_BATCHES = 32
+MAX_DIGESTS = 32
+MAX_DIGEST_CHARACTERS = 400_000
 """Each pod reads all digests of a checkpoint, so a large job records them for evenly spaced ranks only."""
 
 _TIMESTAMP = re.compile(

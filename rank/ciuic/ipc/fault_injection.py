@@ -125,7 +125,8 @@ def _deadlock() -> None:
 
 def _deadlock_with_gil() -> None:
     """Deadlock on a native mutex while holding the GIL. Unlike a sleep, this cannot be interrupted by a signal."""
-    library, mutex = ctypes.PyDLL(None), ctypes.create_string_buffer(64)
+    library = ctypes.PyDLL(None)
+    mutex = ctypes.create_string_buffer(64)
     library.pthread_mutex_lock(mutex)
     library.pthread_mutex_lock(mutex)
 
@@ -154,7 +155,8 @@ def _exhaust_memory() -> None:
 
 def _fill_shared_memory() -> None:
     """Fill /dev/shm with an unnamed file that stays open until the process exits."""
-    descriptor, size_bytes = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR), 0
+    descriptor = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR)
+    size_bytes = 0
     for piece_bytes in (2**24, 2**12):
         with suppress(OSError):
             while True:

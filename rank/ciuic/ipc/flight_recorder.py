@@ -73,7 +73,8 @@ def _collect_dumps() -> list[bytes]:
 def _dump_members() -> bytes:
     """Return the global ranks of each process group, because the records of sends and receives have group ranks."""
     world: Any = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
-    names, groups = dict(getattr(world, "pg_names", {})), dict(getattr(world, "pg_group_ranks", {}))
+    names = dict(getattr(world, "pg_names", {}))
+    groups = dict(getattr(world, "pg_group_ranks", {}))
     members = {names[group]: sorted(ranks, key=ranks.get) for group, ranks in groups.items() if group in names}
     return json.dumps({"members": members}).encode()
 

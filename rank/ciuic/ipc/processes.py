@@ -231,7 +231,8 @@ def _get_record_file(directory: Path, pid: int) -> Path:
 
 def _create_locks() -> None:
     global _record_lock, _request_lock
-    _record_lock, _request_lock = threading.RLock(), threading.RLock()
+    _record_lock = threading.RLock()
+    _request_lock = threading.RLock()
 
 
 _record_lock: threading.RLock

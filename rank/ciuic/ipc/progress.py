@@ -51,7 +51,8 @@ _FLOATS = (
     "learning_rate",
     "gradient_norm",
 )
-_get_integers, _get_floats = attrgetter(*_INTEGERS), attrgetter(*_FLOATS)
+_get_integers = attrgetter(*_INTEGERS)
+_get_floats = attrgetter(*_FLOATS)
 _BODY = struct.Struct(f"<BB{len(_INTEGERS)}Q{len(_FLOATS)}d")
 """A progress record has the phase, the source, and the fields of `Progress` that are named above."""
 _VALUE = struct.Struct(f"<dQ{4 * MAX_NAME_CHARACTERS}s")
@@ -193,7 +194,8 @@ class ProgressWriter:
         With `is_typical=False`, the phase's timeout is not learned from the block. A fast save to memory would
         otherwise make the script's own save to a slow volume look like a hang.
         """
-        before, since_seconds = self._current.phase, self._interval_start_seconds
+        before = self._current.phase
+        since_seconds = self._interval_start_seconds
         self._write(replace(self._current, phase=phase), record_duration=False)
         paused_seconds = self._interval_start_seconds = self._current.updated_at_seconds
         try:
@@ -240,7 +242,8 @@ class ProgressWriter:
     def set_optimizer_metrics(self, learning_rate: float | None, gradient_norm: float | None = None) -> None:
         """Set the metrics that are not None. This is not progress, so they are only published with the next update."""
         current = self._current
-        rate, norm = current.learning_rate, current.gradient_norm
+        rate = current.learning_rate
+        norm = current.gradient_norm
         if learning_rate is not None:
             rate = float(learning_rate)
         if gradient_norm is not None:

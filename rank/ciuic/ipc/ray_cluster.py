@@ -12,7 +12,8 @@ from pathlib import Path
 
 MEMBER_ENV = "CIUIC_IN_RAY"
 """This variable is set in every process that belongs to the job's Ray cluster and is therefore not a rank."""
-NODE, COMMAND = "node", "command"
+NODE = "node"
+COMMAND = "command"
 """The value tells whether a Ray node has started the process, or whether it is part of a command whose result
 counts."""
 JOB_SUPERVISOR = "JobSupervisor"

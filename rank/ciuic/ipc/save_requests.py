@@ -15,7 +15,9 @@ from .checkpoint_directory import Digest
 MIN_INTERVAL_ENV = "CIUIC_MIN_SAVE_INTERVAL_SECONDS"
 """Overrides the shortest time between automatic saves. The overhead budget then no longer applies, so only tests set
 it."""
-OWN_PREFIX, RECORD_FILE, POOL_DIR = "own-", "record.json", "pool"
+OWN_PREFIX = "own-"
+RECORD_FILE = "record.json"
+POOL_DIR = "pool"
 """Beside `Orders.automatic_directory` are the pod's saves, `own-<slot>/<checkpoint>/record.json`, and the files for
 reuse."""
 

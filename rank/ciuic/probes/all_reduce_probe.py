@@ -38,7 +38,8 @@ def measure_fastest_seconds(operation: Callable[[], object], device: torch.devic
 def measure_megabits_per_second(device: torch.device) -> float:
     """Return the bus bandwidth of all-reduce, which is comparable to the link speed for any number of ranks."""
     size_bytes = 2 * 1024**2 if device.type == "cpu" else 256 * 1024**2
-    tensor, ranks = torch.zeros(size_bytes // 4, device=device), dist.get_world_size()
+    tensor = torch.zeros(size_bytes // 4, device=device)
+    ranks = dist.get_world_size()
     seconds = measure_fastest_seconds(lambda: dist.all_reduce(tensor), device, 8)
     return size_bytes * 8 / 1e6 / seconds * 2 * (ranks - 1) / ranks
 

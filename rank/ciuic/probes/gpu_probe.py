@@ -14,7 +14,8 @@ from contextlib import suppress
 from ctypes import CDLL, addressof, byref, c_int, c_size_t, c_uint, c_uint64, c_void_p, create_string_buffer
 from typing import Any
 
-BLOCKS, THREADS = 256, 256
+BLOCKS = 256
+THREADS = 256
 MAX_NVLINKS = 36
 KERNEL = b"""
 .version 6.0
@@ -68,7 +69,8 @@ class Library:
         return value.value
 
 
-CUDA, NVML = Library("libcuda.so.1"), Library("libnvidia-ml.so.1")
+CUDA = Library("libcuda.so.1")
+NVML = Library("libnvidia-ml.so.1")
 
 
 def probe_gpus(count: int) -> dict[str, Any]:
@@ -104,7 +106,10 @@ def _probe_gpu(ordinal: int) -> dict[str, Any]:
 
 def _compute(device: c_int) -> bool:
     """Run the kernel and return whether its results are correct. The exit of the process frees everything."""
-    context, module, function, memory = c_void_p(), c_void_p(), c_void_p(), c_uint64()
+    context = c_void_p()
+    module = c_void_p()
+    function = c_void_p()
+    memory = c_uint64()
     values = (c_uint * (BLOCKS * THREADS))()
     size_bytes = c_size_t(4 * len(values))
     CUDA.call("cuDevicePrimaryCtxRetain", byref(context), device)
@@ -120,7 +125,8 @@ def _compute(device: c_int) -> bool:
 
 
 def _read_health(device: c_int) -> dict[str, Any]:
-    bus_id, handle = create_string_buffer(32), c_void_p()
+    bus_id = create_string_buffer(32)
+    handle = c_void_p()
     CUDA.call("cuDeviceGetPCIBusId", bus_id, len(bus_id), device)  # CUDA and NVML number the GPUs differently.
     NVML.call("nvmlDeviceGetHandleByPciBusId_v2", bus_id, byref(handle))
     health: dict[str, Any] = {}
@@ -135,11 +141,13 @@ def _read_health(device: c_int) -> dict[str, Any]:
     with suppress(CallError):
         fabric = (c_uint * 7)()  # nvmlGpuFabricInfo_t holds a UUID, the status, a clique and one byte for the state.
         NVML.call("nvmlDeviceGetGpuFabricInfo", handle, fabric)
-        status, state = fabric[4], fabric[6] & 0xFF
+        status = fabric[4]
+        state = fabric[6] & 0xFF
         if state:  # GPUs before Hopper and those without an NVSwitch do not register with Fabric Manager.
             health["is_fabric_ready"] = state == 3 and status == 0
     with suppress(CallError):
-        pending, failed = c_uint(), c_uint()
+        pending = c_uint()
+        failed = c_uint()
         NVML.call("nvmlDeviceGetRemappedRows", handle, byref(c_uint()), byref(c_uint()), byref(pending), byref(failed))
         health.update(is_remap_pending=bool(pending.value), has_remap_failed=bool(failed.value))
     links = []

@@ -14,7 +14,8 @@ STOPPED_EXIT_CODE = 75
 """A rank exits with this code after it receives SIGTERM and writes a final checkpoint."""
 MAX_MESSAGE_CHARACTERS = 4000
 MAX_SENTENCE_CHARACTERS = 500
-MAX_ADAPTERS, MAX_ADAPTER_NAME_CHARACTERS = 16, 64
+MAX_ADAPTERS = 16
+MAX_ADAPTER_NAME_CHARACTERS = 64
 
 
 @dataclass(frozen=True, order=True)

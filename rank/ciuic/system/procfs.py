@@ -121,7 +121,8 @@ def list_descendants(*roots: int) -> list[int]:
     """Return the PIDs of the live descendants of `roots`, in ascending order."""
     for _ in range(MAX_SCANS):
         processes = scan_processes()
-        descendants, is_consistent = [], True
+        descendants = []
+        is_consistent = True
         for pid, stat in processes.items():
             if pid in roots or not stat.is_alive:
                 continue

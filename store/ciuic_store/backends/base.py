@@ -212,7 +212,8 @@ class Store(ABC):
     def _write_parts(self, body: RangeReader, write: Callable[[int, int, RequestBody], Result]) -> Sequence[Result]:
         """Concurrently call `write` with the index, byte offset and content of each part, and return the results."""
         weight = max(1, -(-body.size_bytes // (MAX_PARTS * PART_BYTES)))
-        part_bytes, stop = weight * PART_BYTES, threading.Event()
+        part_bytes = weight * PART_BYTES
+        stop = threading.Event()
 
         def is_needed() -> bool:
             return not stop.is_set() and body.is_needed()

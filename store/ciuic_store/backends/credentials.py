@@ -147,7 +147,8 @@ class _MountedSecret(Provider):
         with suppress(OSError):  # The kubelet may be replacing the files right now.
             version = (self._directory / DATA_SYMLINK).readlink()
             if version != self._version:
-                self._keys, self._version = self._read(version), version
+                self._keys = self._read(version)
+                self._version = version
         return self._keys
 
     def _read(self, version: Path) -> Keys:
@@ -182,7 +183,8 @@ class _TemporaryKeys(Provider):
         """Return new keys and their expiration time. Raises StoreError."""
 
     def get_keys(self) -> Keys:
-        grant, now = self._grant, time.time()
+        grant = self._grant
+        now = time.time()
         if grant is not None and now < grant.refresh_at:
             return grant.keys
         is_valid = grant is not None and now < grant.expires_at
@@ -192,7 +194,8 @@ class _TemporaryKeys(Provider):
                     self._refresh()
             finally:
                 self._lock.release()
-        grant, error = self._grant, self._error
+        grant = self._grant
+        error = self._error
         if error is not None and (grant is None or time.time() >= grant.expires_at):
             raise type(error)(str(error))
         assert grant is not None
@@ -210,7 +213,8 @@ class _TemporaryKeys(Provider):
             expires_at = now + DEFAULT_LIFETIME_SECONDS
             if expiration is not None:
                 expires_at = expiration.replace(tzinfo=expiration.tzinfo or UTC).timestamp()
-            self._grant, self._error = _Grant(keys, (now + expires_at) / 2, expires_at), None
+            self._grant = _Grant(keys, (now + expires_at) / 2, expires_at)
+            self._error = None
         self._next_fetch_at = time.time() + FETCH_PAUSE_SECONDS
 
 

@@ -101,7 +101,8 @@ class DirectoryStore(Store):
             with watch_volume(self._run):
                 while data:
                     written = os.pwrite(file.fileno(), data, offset)
-                    data, offset = data[written:], offset + written
+                    data = data[written:]
+                    offset = offset + written
 
         with self._create(key) as file:
             self._write_parts(body, write)
@@ -152,7 +153,8 @@ class DirectoryStore(Store):
 
         It is opened like any other, so a change of the link cannot redirect it.
         """
-        root, target = self._root.resolve(), Path(os.path.realpath(self._root / key))
+        root = self._root.resolve()
+        target = Path(os.path.realpath(self._root / key))
         if root / self._run.relative_to(self._root) not in target.parents:
             raise self._refuse_link(key)
         return target.relative_to(root).parts
@@ -320,7 +322,8 @@ def _open_or_make_directory(name: str, parent: int) -> int:
     except FileExistsError:
         is_new = False
     _sync_directory(parent)
-    mode, directory = os.fstat(parent).st_mode, _open_directory(name, parent)
+    mode = os.fstat(parent).st_mode
+    directory = _open_directory(name, parent)
     if is_new and not mode & S_ISVTX:  # The sticky bit asks to keep users apart.
         with suppress(OSError):  # Other users who may write to the parent must be able to resume the run.
             os.fchmod(directory, S_IMODE(mode) | 0o700)

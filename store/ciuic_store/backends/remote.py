@@ -135,7 +135,8 @@ class RemoteStore(Store):
             raise StoreUnreachableError(f"the response for {self.location} is invalid: {invalid}") from invalid
 
     def _disconnect(self) -> None:
-        stream, self._stream = self._stream, None
+        stream = self._stream
+        self._stream = None
         if stream is not None:
             stream.close()
 

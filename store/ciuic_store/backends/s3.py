@@ -39,7 +39,8 @@ from ciuic_store.backends.credentials import create_session
 from ciuic_store.backends.transfers import RangeReader, RequestBody, TransferCanceledError, bypass_socket_wrappers
 from ciuic_store.redaction import redact
 
-CONNECT_SECONDS, READ_SECONDS = 3, 10
+CONNECT_SECONDS = 3
+READ_SECONDS = 10
 SEND_SECONDS = 20
 """Sending a part may stall for this long on a busy store. urllib3 uses the same value as the connect timeout."""
 CONNECT_ATTEMPTS = 2
@@ -145,7 +146,8 @@ class S3Store(Store):
             create = partial(self._call, "put_object", Key=key, Body=b"probe", ExtraHeaders=headers)
             try:
                 if self._try_create_if_absent(key, create):
-                    self._create_headers, self.has_create_if_absent = headers, True
+                    self._create_headers = headers
+                    self.has_create_if_absent = True
                     return
             except StoreError as error:
                 cause = error.__cause__

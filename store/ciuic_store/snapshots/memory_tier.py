@@ -158,7 +158,8 @@ class Reservation(Buffer):
         """Write part of the payload with `pwrite`, which avoids page faults and a SIGBUS on a full volume."""
         while chunk.nbytes:
             written = os.pwrite(self._descriptor, chunk, HEADER_BYTES + offset_bytes)
-            chunk, offset_bytes = chunk[written:], offset_bytes + written
+            chunk = chunk[written:]
+            offset_bytes = offset_bytes + written
 
     def commit(self, header: SnapshotHeader) -> None:
         """Write the header, mark the snapshot as complete and release the buffer."""
@@ -548,7 +549,8 @@ def _allocate(descriptor: int, size_bytes: int) -> None:
         if error.errno not in (errno.ENOSPC, errno.EFBIG):
             raise
         volume = os.fstatvfs(descriptor)
-        free, total = volume.f_bavail * volume.f_frsize, volume.f_blocks * volume.f_frsize
+        free = volume.f_bavail * volume.f_frsize
+        total = volume.f_blocks * volume.f_frsize
         raise MemoryTierFull(
             f"a memory-tier buffer needs {size_bytes} bytes, the volume has {free} of {total} free:"
             " raise spec.training.snapshots.sizeLimit, or free the node's disk if the snapshots are there"

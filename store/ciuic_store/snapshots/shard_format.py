@@ -175,7 +175,8 @@ class ShardCursor:
         while size_bytes:
             while not self._rest.nbytes:
                 self._rest = self._take_chunk()
-            piece, self._rest = self._rest[:size_bytes], self._rest[size_bytes:]
+            piece = self._rest[:size_bytes]
+            self._rest = self._rest[size_bytes:]
             size_bytes -= piece.nbytes
             yield piece
 

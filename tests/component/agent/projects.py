@@ -43,7 +43,8 @@ class Image:
 
 @pytest.fixture
 def image(tmp_path: Path) -> Iterator[Image]:
-    root, index_dir = tmp_path / "image", tmp_path / "index"
+    root = tmp_path / "image"
+    index_dir = tmp_path / "index"
     venv.create(root, symlinks=True)
     for name, version in (("torch", "2.0"), ("six", "1.0")):
         publish_wheel(tmp_path / "installed", name, version)

@@ -188,7 +188,8 @@ def test_nothing_is_attached_below_the_oldest_version(tmp_path: Path) -> None:
 
 
 def test_disabled_adapter_is_not_imported_and_only_workers_report_a_misspelled_name(tmp_path: Path) -> None:
-    attempt, names = HookedAttempt(tmp_path), "minitrain lightening"
+    attempt = HookedAttempt(tmp_path)
+    names = "minitrain lightening"
     add_adapter(attempt, "print('imported')")
     assert attempt.run("import minitrain", CIUIC_DISABLED_ADAPTERS=names) == ""
     assert read_states(attempt) == {"minitrain": AdapterState.DISABLED}

@@ -39,7 +39,8 @@ def test_verify_finds_a_flipped_bit(source: Path, capsys: pytest.CaptureFixture[
 
 
 def test_fork_copies_the_step_of_the_current_lineage(source: Path, tmp_path: Path) -> None:
-    arguments, checkpoint = ["fork", str(source), str(tmp_path / "fork")], CheckpointId(20, 2)
+    arguments = ["fork", str(source), str(tmp_path / "fork")]
+    checkpoint = CheckpointId(20, 2)
     with pytest.raises(SystemExit, match=r"30 does not exist on the current lineage; the run has 30\.a1"):
         main([*arguments, "--checkpoint=30"])
     main([*arguments, "--checkpoint=20"])
@@ -60,7 +61,8 @@ def test_fork_copies_the_code_and_its_package_versions(source: Path, tmp_path: P
 
 
 def test_failed_fork_commits_nothing_and_can_be_repeated(source: Path, tmp_path: Path) -> None:
-    arguments, fork = ["fork", str(source), str(tmp_path / "fork")], open_run(tmp_path / "fork")
+    arguments = ["fork", str(source), str(tmp_path / "fork")]
+    fork = open_run(tmp_path / "fork")
     corrupt_file(source / "steps/20.a2.mine/rank-00001")
     with pytest.raises(SystemExit, match="fails its checksum"):
         main(arguments)
@@ -71,7 +73,8 @@ def test_failed_fork_commits_nothing_and_can_be_repeated(source: Path, tmp_path:
 
 
 def test_export_merges_the_files_of_all_pods(tmp_path: Path, s3: S3Server, credentials: None) -> None:
-    run, checkpoint = open_run(tmp_path / "run"), CheckpointId(10, 1)
+    run = open_run(tmp_path / "run")
+    checkpoint = CheckpointId(10, 1)
     for slot in range(WORLD):
         root = tmp_path / f"pod-{slot}"
         (root / "step-10/state").mkdir(parents=True)

@@ -124,7 +124,8 @@ async def test_a_spare_takes_the_slot_of_a_lost_pod(
     job.set_target_steps(2, 2)
     await eventually("step 2 is committed", lambda: "manifests/2.a1.json" in s3.objects())
 
-    first, spare = job.agents[0], job.start_agent(7)
+    first = job.agents[0]
+    spare = job.start_agent(7)
     spare_directive = quiesce_directive(1, SPARE, claim=False)
     await agent_server.send_directive(7, spare_directive)
     await agent_server.wait_for_report(

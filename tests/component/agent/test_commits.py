@@ -51,7 +51,8 @@ def test_existing_manifest_is_not_overwritten(s3: S3Server, run: CheckpointRepos
 def test_ancestors_without_checkpoints_are_recorded(s3: S3Server, run: CheckpointRepository) -> None:
     """Attempt 2 has no checkpoint, but only its record shows that attempt 3 descends from attempt 1."""
     base = save(run, 10, FIRST)
-    second, third = attempt_link(2, 1, base), attempt_link(3, 2, base)
+    second = attempt_link(2, 1, base)
+    third = attempt_link(3, 2, base)
     newest = save(run, 20, third, lineage=(FIRST, second))
     assert run.list_attempts() == [FIRST, second, third]
     file(s3, "manifests/20.a3.json").unlink()
@@ -62,9 +63,11 @@ def test_ancestors_without_checkpoints_are_recorded(s3: S3Server, run: Checkpoin
 def test_commit_accepts_a_compacted_lineage(s3: S3Server, run: CheckpointRepository) -> None:
     """The operator merges the oldest lineage links if many attempts have run since the last commit."""
     base = save(run, 10, FIRST)
-    second, third = attempt_link(2, 1, base), attempt_link(3, 2, base)
+    second = attempt_link(2, 1, base)
+    third = attempt_link(3, 2, base)
     save(run, 20, third, lineage=(FIRST, second))
-    joined, fourth = attempt_link(3, 1, base), attempt_link(4, 3, CheckpointId(20, 3))
+    joined = attempt_link(3, 1, base)
+    fourth = attempt_link(4, 3, CheckpointId(20, 3))
     assert save(new_run(s3), 30, fourth, lineage=(FIRST, joined)) == CheckpointId(30, 4)
 
 

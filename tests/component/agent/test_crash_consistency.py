@@ -176,7 +176,8 @@ def test_newest_commit_survives_a_kill_after_any_request(new_pods: Callable[[str
     pods = new_pods("whole")
     pods.store.budget = budget = RequestBudget()
     pods.train()
-    calls, expected = budget.calls, s3.objects("runs/whole")
+    calls = budget.calls
+    expected = s3.objects("runs/whole")
     assert [name for name in expected if name.startswith("manifests/")] == [
         f"manifests/{checkpoint}.mine.json" for checkpoint in ("30.a2", "40.a2")
     ]

@@ -29,7 +29,8 @@ class Cloud(HTTPServer):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
-        self.directory, self.url = directory, f"http://127.0.0.1:{self.server_port}"
+        self.directory = directory
+        self.url = f"http://127.0.0.1:{self.server_port}"
         self.now = time.time()
         self.requests: list[dict[str, str]] = []
         self.error: tuple[int, str] | None = None
@@ -49,7 +50,8 @@ class Handler(BaseHTTPRequestHandler):
         self.answer(200, f"{key_id} {self.headers['X-Amz-Security-Token']}")
 
     def do_POST(self) -> None:
-        cloud, form = self.server, self.rfile.read(int(self.headers["Content-Length"])).decode()
+        cloud = self.server
+        form = self.rfile.read(int(self.headers["Content-Length"])).decode()
         cloud.requests.append(dict(parse_qsl(f"{urlsplit(self.path).query}&{form}")))
         if cloud.error:
             self.answer(

@@ -66,7 +66,8 @@ def get_exit_codes(report: Report) -> list[int | None]:
 async def test_resumed_example_matches_an_uninterrupted_run(
     agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
-    script, output = tmp_path / "train.py", tmp_path / "output"
+    script = tmp_path / "train.py"
+    output = tmp_path / "output"
     script.write_text(next(yaml.safe_load_all((EXAMPLES / "accelerate.yaml").read_text()))["data"]["train.py"])
     agent = start_example(new_agent, s3, script, output)
     for attempt, restore in ((1, None), (2, CheckpointId(3, 1))):
@@ -84,7 +85,8 @@ async def test_resumed_example_matches_an_uninterrupted_run(
 async def test_trainer_example_resumes_from_its_output_dir(
     agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
 ) -> None:
-    script, output = tmp_path / "train.py", tmp_path / "output"
+    script = tmp_path / "train.py"
+    output = tmp_path / "output"
     script.write_text(next(yaml.safe_load_all((EXAMPLES / "hf-trainer.yaml").read_text()))["data"]["train.py"])
     agent = start_example(new_agent, s3, script, output)
     results = []

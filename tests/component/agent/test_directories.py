@@ -132,7 +132,8 @@ async def test_discovered_directory_from_another_installation_must_be_in_the_spe
     await job.launch(FRAMEWORK, shared=True, nodes=1, checkpoint_directory="")
     await job.execute("save(10)")
     await job.wait_for_commit("10.a1")
-    root, job.path_key = job.roots[0], "another key"
+    root = job.roots[0]
+    job.path_key = "another key"
     job.create_pod(0, FRAMEWORK, shared=True, nodes=1, checkpoint_directory="")
     root.rename(root.with_name("lost"))
     await job.stop_ranks()
@@ -328,7 +329,8 @@ async def test_blocked_volume_is_reported_and_hides_no_checkpoint(
     agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """A named pipe stands in for a file on a stale mount."""
-    root, store = tmp_path / "output", StoreConfig(bucket="", prefix="run", directory=str(tmp_path))
+    root = tmp_path / "output"
+    store = StoreConfig(bucket="", prefix="run", directory=str(tmp_path))
     new_agent(command=(sys.executable, "-c", "pass"), store=store, checkpoint_directory=str(root))
     root.mkdir()  # The pod replaces one that has saved a checkpoint.
     record = find_state_dir(str(root), JOB_UID) / "0/10.a1.part.json"

@@ -71,7 +71,8 @@ async def test_exit_codes_have_a_meaning_only_in_megatron(
     output: str,
     signature: str,
 ) -> None:
-    loop, script = tmp_path / module / "training/training.py", tmp_path / "train.py"
+    loop = tmp_path / module / "training/training.py"
+    script = tmp_path / "train.py"
     loop.parent.mkdir(parents=True)
     loop.write_text(MEGATRON)
     script.write_text(f"from {module}.training import training\ntraining.train()\n")

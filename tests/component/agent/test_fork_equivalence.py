@@ -301,7 +301,8 @@ async def test_repeated_warm_restarts_match_exec_on_other_pythons(comparison: Co
 @pytest.mark.suite("components")
 @pytest.mark.parametrize("package", [OLDEST, NEWEST], ids=["oldest", "newest"])
 async def test_package_sees_the_current_checkpoint_directory(comparison: Comparison, package: Package) -> None:
-    comparison.python, comparison.checkpoint_directory = str(install_python(package)), "saved"
+    comparison.python = str(install_python(package))
+    comparison.checkpoint_directory = "saved"
     script = "from finder import value\npathlib.Path('saved', 'log').mkdir(parents=True, exist_ok=True)"
     assert await comparison.compare({"finder": script}) == [None]
 

@@ -25,7 +25,8 @@ from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import start_directive
 from tests.support.recorded_hangs import DIRECTORY, Hang
 
-HEALTHY_STEPS, SUSPECT_RANK = 25, 1
+HEALTHY_STEPS = 25
+SUSPECT_RANK = 1
 """These values match the workload script, which is not imported because it would load torch."""
 
 

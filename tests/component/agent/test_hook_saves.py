@@ -227,7 +227,8 @@ def test_lightning_resumes_in_its_earlier_directory_after_asynchronous_saves(tmp
         write_instruction(tmp_path, records.Briefing("uid", stages))
         attempt.run(LIGHTNING_SCRIPT, EPOCHS=str(step // 2))
         (record,) = processes.read_records(tmp_path)
-        observed, save = record.checkpoints, record.checkpoints.save
+        observed = record.checkpoints
+        save = record.checkpoints.save
         assert list(observed.first_steps.values()) == [first_step] and save is not None
         assert (Path(save.path).parent, save.step, observed.open_saves) == (directory, step, ())
         assert step == 2 or str(directory / "epoch=0-step=2.ckpt") in save.companions

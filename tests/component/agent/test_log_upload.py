@@ -127,7 +127,8 @@ async def test_final_log_upload_does_not_wait_for_checkpoints(
     s3: S3Server, agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     """Other pods' shards may never arrive, and a finishing agent has only a limited grace period."""
-    trigger, uploaded = tmp_path / "trigger", s3.bucket_path / "runs/team/tiny/logs/attempt-1/steps"
+    trigger = tmp_path / "trigger"
+    uploaded = s3.bucket_path / "runs/team/tiny/logs/attempt-1/steps"
     agent = new_agent(
         nodes=2,
         environment=s3.environment(),

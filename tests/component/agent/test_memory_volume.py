@@ -103,7 +103,8 @@ def test_previous_snapshot_survives_a_kill_during_any_write(volume: Path) -> Non
 
 def test_snapshot_lookup_does_not_lock_other_buffers(tmp_path: Path) -> None:
     """A locked snapshot would briefly look missing, and a restart could resume from an older one."""
-    rank_tier, locked = MemoryTier(tmp_path, 0, 1), []
+    rank_tier = MemoryTier(tmp_path, 0, 1)
+    locked = []
     rank_tier.prepare(SHARD_BYTES, 1)
     write(rank_tier, 8)
     lock = fcntl.flock

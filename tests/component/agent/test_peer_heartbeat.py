@@ -29,7 +29,8 @@ def get_unreachable_seconds(report: Report) -> dict[int, float]:
 
 
 async def test_paused_peer_is_unreachable_until_it_resumes(agent_server: FakeAgentServer, new_agent: NewAgent) -> None:
-    first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
+    first = new_agent(0, nodes=2, command=("true",))
+    second = new_agent(1, nodes=2, command=("true",))
     await connect_peers(agent_server, first, second)
     await agent_server.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
     await agent_server.wait_for_report(1, "the peer responds", lambda r: get_unreachable_seconds(r) == {0: 0.0})
@@ -46,7 +47,8 @@ async def test_paused_peer_is_unreachable_until_it_resumes(agent_server: FakeAge
 async def test_peer_with_the_wrong_certificate_is_unreachable(
     agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:
-    first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
+    first = new_agent(0, nodes=2, command=("true",))
+    second = new_agent(1, nodes=2, command=("true",))
     listener = (await connect_peers(agent_server, first, second))[1]
     await agent_server.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
     other = Listener(address=listener.address, certificate="00" * 32)
@@ -57,7 +59,8 @@ async def test_peer_with_the_wrong_certificate_is_unreachable(
 async def test_peer_listed_without_an_address_keeps_its_previous_one(
     agent_server: FakeAgentServer, new_agent: NewAgent
 ) -> None:
-    first, second = new_agent(0, nodes=2, command=("true",)), new_agent(1, nodes=2, command=("true",))
+    first = new_agent(0, nodes=2, command=("true",))
+    second = new_agent(1, nodes=2, command=("true",))
     await connect_peers(agent_server, first, second)
     await agent_server.wait_for_report(0, "the peer responds", lambda r: get_unreachable_seconds(r) == {1: 0.0})
     await agent_server.send_directive(0, quiesce_directive(1, peers=(Peer(slot=1, incarnation=1),)))

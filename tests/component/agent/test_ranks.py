@@ -69,7 +69,8 @@ async def test_restore_failure_is_reported_with_the_exit_and_cleared_for_the_nex
 async def test_log_rule_match_is_reported_immediately(
     agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
-    print_trigger, stop_trigger = tmp_path / "print", tmp_path / "stop"
+    print_trigger = tmp_path / "print"
+    stop_trigger = tmp_path / "stop"
     agent = new_agent(
         command=("python", "-c", PRINT_ON_TRIGGER, str(print_trigger), str(stop_trigger)), no_heartbeats=True
     )

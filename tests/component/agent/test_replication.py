@@ -165,7 +165,8 @@ async def test_complete_replica_is_retained_until_the_next_is_complete(
     launchers, holder, server = await start_peers(tmp_path)
     assert isinstance(server.listener, Listener)
     for step, ranks in ((1, (0, 1)), (2, (0,)), (3, (0,))):
-        checkpoint, shard = CheckpointId(step, 1), memoryview(bytes([step]) * 100)
+        checkpoint = CheckpointId(step, 1)
+        shard = memoryview(bytes([step]) * 100)
         for rank in ranks:
             tier = launchers[0].get_tiers(0)[rank]
             tier.prepare(len(shard), len(ranks))
@@ -182,7 +183,8 @@ async def test_replicas_of_uploaded_shards_stay_marked_for_upload(
     """The manifest may be missing, so a pod that restores from the replicas must upload and commit them again."""
     launchers, holder, server = await start_peers(tmp_path)
     assert isinstance(server.listener, Listener)
-    checkpoint, shard = CheckpointId(9, 1), memoryview(bytes(100))
+    checkpoint = CheckpointId(9, 1)
+    shard = memoryview(bytes(100))
     for shards in launchers[0].get_tiers(0).values():
         shards.prepare(len(shard), 2)
         shards.write(checkpoint, persist=True, chunks=[shard], size_bytes=len(shard))
@@ -199,8 +201,10 @@ async def test_replicas_of_uploaded_shards_stay_marked_for_upload(
 
 async def test_shard_is_kept_only_with_the_current_token_and_its_checksum(tmp_path: Path) -> None:
     launchers, _, server = await start_peers(tmp_path)
-    tier, replica = launchers[0].get_tiers(0)[0], launchers[1].get_replica_tiers(0)[0]
-    checkpoint, shard = CheckpointId(1, 1), memoryview(b"shard" * 2**21)
+    tier = launchers[0].get_tiers(0)[0]
+    replica = launchers[1].get_replica_tiers(0)[0]
+    checkpoint = CheckpointId(1, 1)
+    shard = memoryview(b"shard" * 2**21)
     tier.prepare(1, 2)
     tier.write(checkpoint, persist=False, chunks=[shard], size_bytes=len(shard))
 
@@ -229,7 +233,8 @@ async def test_spare_copies_a_snapshot_and_frees_it_if_it_gets_another_slot(
 ) -> None:
     job = ReplicatedJob(agent_server, new_agent, tmp_path, settings={"memory_every_steps": 1})
     job.start_pods()
-    spare, final = job.start_agent(2), CheckpointId(3, 1)
+    spare = job.start_agent(2)
+    final = CheckpointId(3, 1)
     await job.wait_for_listeners()
     await job.quiesce(1)
     await job.start_attempt(1, None)

@@ -99,7 +99,8 @@ def test_best_checkpoint_is_retained(
     run: CheckpointRepository, best: dict[int, int | None], superfluous: list[int]
 ) -> None:
     for step, best_step in best.items():
-        checkpoint, named = CheckpointId(step, 1), CheckpointId(best_step, 1) if best_step else None
+        checkpoint = CheckpointId(step, 1)
+        named = CheckpointId(best_step, 1) if best_step else None
         for rank in range(WORLD):
             put_data(run, checkpoint, rank, build_shard_header(checkpoint, named))
         assert run.commit(checkpoint, (FIRST,), WORLD) == []

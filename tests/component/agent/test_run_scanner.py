@@ -19,7 +19,8 @@ from tools.processes.waiting import GUARD_SECONDS
 
 
 def test_checkpoint_with_a_missing_shard_is_reported_and_skipped(s3: S3Server, run: CheckpointRepository) -> None:
-    old, new = save(run, 10, FIRST), save(run, 20, FIRST)
+    old = save(run, 10, FIRST)
+    new = save(run, 20, FIRST)
     file(s3, "steps/20.a1/rank-00001").unlink()
     state = scan_run(s3, run)
     assert state.manifests == (old,)
@@ -37,7 +38,8 @@ def test_truncated_shard_is_reported(s3: S3Server, run: CheckpointRepository) ->
 
 @pytest.mark.parametrize("text", [b"", b"{", b'{"checkpoint": {"step": 9, "attempt": 9}}'])
 def test_unreadable_manifest_is_reported(s3: S3Server, run: CheckpointRepository, text: bytes) -> None:
-    old, new = save(run, 10, FIRST), save(run, 20, FIRST)
+    old = save(run, 10, FIRST)
+    new = save(run, 20, FIRST)
     file(s3, f"manifests/{new}.json").write_bytes(text)
     state = scan_run(s3, run)
     assert state.manifests == (old,)
@@ -98,7 +100,8 @@ def test_scan_of_a_long_history_needs_few_requests(
     scanner = RunScanner(config(s3), "boot", new_run(s3))
     scanner.directive = Directive(attempt=12, run=False, slot=0, parent=11, lineage=tuple(links))
     scanner.scan(12)
-    first, calls[:] = len(calls), []
+    first = len(calls)
+    calls[:] = []
     assert scanner.run_state is not None and len(scanner.run_state.manifests) == 16
     scanner.scan(12)
     assert len(calls) <= 5, calls  # These are the probe, three listings and the fingerprint.
@@ -137,7 +140,9 @@ def test_unresponsive_store_is_reported_during_the_scan(
     """This lets attempt 2 resume from memory. A slow listing does not count as unresponsive."""
     scanner = RunScanner(config(s3), "boot", run)
     scanner.scan(1)
-    original, requested, unblocked = S3Store._call, threading.Event(), threading.Event()
+    original = S3Store._call
+    requested = threading.Event()
+    unblocked = threading.Event()
 
     def blocking_call(self: S3Store, name: str, **arguments: object) -> object:
         if name == unanswered:

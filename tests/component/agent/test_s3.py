@@ -51,8 +51,10 @@ def test_transfers_succeed_on_a_throttling_store(
 
     monkeypatch.setattr("ciuic_store.backends.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     monkeypatch.setattr(URLLib3Session, "send", overloaded)
-    checkpoint, size_bytes = CheckpointId(10, 1), 2 * PART_BYTES + 17
-    key, busy = f"{PREFIX}/steps/{checkpoint}/rank-00000", S3Store(s3.config())
+    checkpoint = CheckpointId(10, 1)
+    size_bytes = 2 * PART_BYTES + 17
+    key = f"{PREFIX}/steps/{checkpoint}/rank-00000"
+    busy = S3Store(s3.config())
     busy.upload(key, MemoryReader(memoryview(content(checkpoint, 0, size_bytes)), lambda: True))
     parts = [(key, range(start, start + PART_BYTES)) for start in range(0, size_bytes, PART_BYTES)]
     assert b"".join(busy.read_ranges(parts, lambda: True)) == content(checkpoint, 0, size_bytes)
@@ -163,7 +165,8 @@ def test_scan_reports_store_problems(
     if problem == "down":
         s3.stop()
     started_at = time.monotonic()
-    run, store_error = None, ""
+    run = None
+    store_error = ""
     try:
         run = CheckpointRepository(
             S3Store(s3.config(**changes.get(problem, {}))), PREFIX, compatibility_key="", job_uid="job"
@@ -255,7 +258,8 @@ def test_rejections_include_a_remedy(
 def test_upload_without_a_start_time_ages_from_its_first_listing(
     credentials: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    body, start = "<R><Upload><Key>a</Key><UploadId>u</UploadId></Upload></R>", datetime.now(UTC)
+    body = "<R><Upload><Key>a</Key><UploadId>u</UploadId></Upload></R>"
+    start = datetime.now(UTC)
     client = make_fake_store(monkeypatch, lambda request: response(request.url, 200, body))
     (upload,) = client.list_incomplete_uploads("")
     assert upload.initiated >= start and client.list_incomplete_uploads("") == (upload,)
@@ -299,7 +303,9 @@ def test_a_broken_tls_record_is_a_broken_connection(credentials: None, monkeypat
 def test_commit_retries_throttled_record_reads(
     s3: S3Server, credentials: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ranks, checkpoint, requests = 40, CheckpointId(10, 1), Counter[str]()
+    ranks = 40
+    checkpoint = CheckpointId(10, 1)
+    requests = Counter[str]()
     monkeypatch.setattr("ciuic_store.backends.base.PART_BACKOFF_SECONDS", (0.0, 0.0))
     run = CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key="", job_uid="job")
     for rank in range(ranks):

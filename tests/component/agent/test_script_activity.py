@@ -24,7 +24,8 @@ threading.Thread(target=threading.Event().wait).start()
 async def test_agent_sees_file_io_an_ended_main_thread_and_a_stopped_process(
     agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
-    script, saving = tmp_path / "train.py", tmp_path / "saving"
+    script = tmp_path / "train.py"
+    saving = tmp_path / "saving"
     script.write_text(SCRIPT)
     agent = new_agent(command=(sys.executable, str(script), str(saving)))
     report = await quiesce(agent_server, agent, 1)

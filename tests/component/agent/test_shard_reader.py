@@ -37,7 +37,8 @@ def test_corruption_in_transit_is_retried(
     run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     checkpoint = save(run, 10, FIRST)
-    original, requests = S3Store._read_range, 0
+    original = S3Store._read_range
+    requests = 0
 
     def damaged_once(self: S3Store, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
         nonlocal requests

@@ -89,7 +89,8 @@ class Run:
 
     def apply_retention(self, uid: str, *lineage: Attempt) -> list[CheckpointId]:
         """Delete everything that the last attempt of the lineage may delete, with the agent's ownership check."""
-        repository, tip = self.open(uid), lineage[-1].attempt
+        repository = self.open(uid)
+        tip = lineage[-1].attempt
         owns = partial(RunScanner(agent_config(job_uid=uid), "boot", repository).owns, tip)
         return apply_retention(repository, tip, lineage, owns, days_later=2)
 
@@ -107,7 +108,8 @@ class Run:
 
 def start_backend(name: str, directory: Path, stack: ExitStack) -> StoreConfig:
     if name == "external":
-        endpoint, path_style = os.environ.get("AWS_ENDPOINT_URL"), os.environ.get("CONFORMANCE_PATH_STYLE") == "true"
+        endpoint = os.environ.get("AWS_ENDPOINT_URL")
+        path_style = os.environ.get("CONFORMANCE_PATH_STYLE") == "true"
         return parse_url(EXTERNAL_URL, endpoint=endpoint, path_style=path_style)
     patch = stack.enter_context(pytest.MonkeyPatch.context())
     patch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
@@ -154,7 +156,8 @@ def test_commit_interrupted_at_each_write_keeps_the_previous_checkpoint(run: Run
     newest = save(run.claim("job-1", 1), 10, FIRST)
     for writes in itertools.count():
         attempt = writes + 2
-        previous, link = run.open("reader").read_owner(), attempt_link(attempt, 1, newest)
+        previous = run.open("reader").read_owner()
+        link = attempt_link(attempt, 1, newest)
         assert previous is not None
         try:
             committed = save(run.kill_after(writes).claim(f"job-{attempt}", attempt, previous.uid), 20, link)
@@ -255,7 +258,9 @@ def test_retention_stops_while_the_owner_is_ambiguous(run: Run) -> None:
 
 @WITHOUT_DIALECTS
 def test_multipart_upload_is_read_back_and_an_interrupted_one_is_aborted(run: Run) -> None:
-    repository, checkpoint, data = run.claim("job", 1), CheckpointId(10, 1), os.urandom(PART_BYTES + 17)
+    repository = run.claim("job", 1)
+    checkpoint = CheckpointId(10, 1)
+    data = os.urandom(PART_BYTES + 17)
     put_data(repository, checkpoint, 0, data)
     put(repository, checkpoint, 1)
     assert repository.commit(checkpoint, (FIRST,), WORLD) == []

@@ -74,7 +74,8 @@ class WandbServer:
         if request.path != "/graphql":
             return web.json_response({})
         body = await request.json()
-        query, run_id = body["query"], (body.get("variables") or {}).get("name", "")
+        query = body["query"]
+        run_id = (body.get("variables") or {}).get("name", "")
         data: dict[str, Any] = {"viewer": {"id": "1", "entity": "team", "username": "user", "teams": {"edges": []}}}
         if "RunResumeStatus" in query:
             self.starts[run_id] += 1
@@ -95,7 +96,8 @@ class WandbServer:
 
 @pytest.fixture
 async def wandb_server() -> AsyncIterator[WandbServer]:
-    server, application = WandbServer(), web.Application()
+    server = WandbServer()
+    application = web.Application()
     application.router.add_route("*", "/{path:.*}", server.answer)
     runner = web.AppRunner(application)
     await runner.setup()

@@ -39,7 +39,8 @@ from tests.support.saving_job import create_source
 from tests.support.stored_files import describe_part, upload_part, view_part
 
 SAVE = CheckpointId(10, 1)
-PART_BYTES, OTHER_PART_BYTES = 6 * BLOCK_BYTES, 2**18
+PART_BYTES = 6 * BLOCK_BYTES
+OTHER_PART_BYTES = 2**18
 """Only pod 1 has a large part. Fetching the others would still exceed what the tests allow for their indexes."""
 LAYOUTS = {
     "ZeRO": "global_step10/bf16_zero_pp_rank_{rank}_mp_rank_00_optim_states.pt",
@@ -55,7 +56,8 @@ LAYOUTS = {
 
 class Pod:
     def __init__(self, directory: Path, slot: int, nodes: int) -> None:
-        self.slot, self.config = slot, agent_config(nodes=nodes, ranks_per_node=1, memory_peers=1, startup_hook=True)
+        self.slot = slot
+        self.config = agent_config(nodes=nodes, ranks_per_node=1, memory_peers=1, startup_hook=True)
         self.group = PodGroup()
         self.storage = AutomaticSaveStorage(self.config, directory / "memory", directory / "disk")
         self.tiers: Tiers = self.storage.get_tiers(slot) | self.storage.get_replica_tiers((slot - 1) % nodes)
@@ -117,7 +119,8 @@ class Job:
 
 @pytest.fixture
 def job(nodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
-    counts, lock = Counter[str](), threading.Lock()
+    counts = Counter[str]()
+    lock = threading.Lock()
 
     def count(owner: Any, function: str, name: str, measure: Any = lambda arguments, result: 1) -> None:
         def call(*arguments: Any) -> Any:
@@ -137,7 +140,8 @@ def job(nodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
     count(transfer, "request", "fetched", lambda _, response: response.length)
     monkeypatch.setattr(space, "NODE_DISK_MARGIN_FRACTION", 0.0)
 
-    identity, loop = heartbeat.create_identity(), asyncio.new_event_loop()
+    identity = heartbeat.create_identity()
+    loop = asyncio.new_event_loop()
     pods = [Pod(tmp_path / str(slot), slot, nodes) for slot in range(nodes)]
     servers = [transfer.ShardServer(identity.context, pod) for pod in pods]
 
@@ -157,7 +161,9 @@ def job(nodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
 
 @pytest.mark.parametrize("nodes", [4, 128])
 def test_each_byte_is_fetched_and_checksummed_once_per_hop(job: Job, nodes: int, tmp_path: Path) -> None:
-    pod, peer, names = job.pods[1], job.pods[2], list(LAYOUTS.values())
+    pod = job.pods[1]
+    peer = job.pods[2]
+    names = list(LAYOUTS.values())
     for other in set(job.pods) - {pod}:
         other.save(names, OTHER_PART_BYTES)
     job.counts.clear()
@@ -185,7 +191,8 @@ def test_each_byte_is_fetched_and_checksummed_once_per_hop(job: Job, nodes: int,
 
 @pytest.mark.parametrize("nodes", [4, 128])
 def test_drain_moves_a_part_once_to_the_spare_and_once_to_the_store(job: Job, nodes: int, tmp_path: Path) -> None:
-    leaving, spare = job.pods[1], Pod(tmp_path / "spare", 1, nodes)
+    leaving = job.pods[1]
+    spare = Pod(tmp_path / "spare", 1, nodes)
     for pod in job.pods:
         pod.save([LAYOUTS["ZeRO"]], PART_BYTES if pod is leaving else OTHER_PART_BYTES)
     job.counts.clear()
@@ -253,10 +260,8 @@ def test_small_files_of_an_unknown_layout_are_fetched_once(job: Job) -> None:
 @pytest.mark.parametrize("nodes", [2])
 def test_part_that_is_overwritten_during_its_copy_is_not_kept(job: Job) -> None:
     job.pods[1].save(["state"], OTHER_PART_BYTES)
-    path, replica = (
-        job.pods[1].storage.get_tiers(1)[1].get_files_dir(SAVE) / "checkpoint-10/state",
-        job.pods[0].tiers[1],
-    )
+    path = job.pods[1].storage.get_tiers(1)[1].get_files_dir(SAVE) / "checkpoint-10/state"
+    replica = job.pods[0].tiers[1]
     modified_ns = path.stat().st_mtime_ns
     path.write_bytes(bytes(OTHER_PART_BYTES))
     os.utime(path, ns=(modified_ns, modified_ns))
@@ -275,7 +280,8 @@ def form_group(job: Job) -> list[PodGroup]:
 
 @pytest.mark.parametrize("nodes", [128])
 def test_first_pod_keeps_one_connection_to_each_other_pod_and_all_can_meet(job: Job, nodes: int) -> None:
-    groups, slots = form_group(job), range(nodes)
+    groups = form_group(job)
+    slots = range(nodes)
     for slot in slots[1:]:
         assert [groups[0].call(slot, attempt, "add", 1, int) for attempt in (1, 2, 1)] == [slot + 1, None, slot + 1]
     assert job.counts["connections"] == nodes - 1
@@ -294,7 +300,8 @@ def test_no_pod_waits_once_another_has_missed_a_meeting(job: Job) -> None:
 @pytest.mark.parametrize("place", ["this pod", "a peer", "the store"])
 def test_every_location_gives_the_same_files_and_notices_damage(job: Job, place: str, tmp_path: Path) -> None:
     job.pods[0].save(["a", "b"], 2 * BLOCK_BYTES + 2)
-    tier, store = job.pods[0].storage.get_tiers(0)[0], parse_url(str(tmp_path / "run"))
+    tier = job.pods[0].storage.get_tiers(0)[0]
+    store = parse_url(str(tmp_path / "run"))
     directory = tier.get_files_dir(SAVE)
     expected = read_tree(directory)
     reader = parts.PartReader(SAVE, {0: job.listeners[0] if place == "a peer" else tier}, "", lambda: True)
@@ -303,7 +310,8 @@ def test_every_location_gives_the_same_files_and_notices_damage(job: Job, place:
         run = CheckpointRepository(open_store(store), store.prefix, compatibility_key="", job_uid="job")
         upload_part(run, view_part(describe_part(directory, SAVE)))
         run.commit(SAVE, [Attempt(attempt=1)], 1)
-        location, directory = Location(run.open_reader(run.get_manifest(SAVE)), 0), tmp_path / "run/chunks"
+        location = Location(run.open_reader(run.get_manifest(SAVE)), 0)
+        directory = tmp_path / "run/chunks"
     with closing(reader):
         assert {name: b"".join(map(bytes, location.read_file(name))) for name in location.part.files} == expected
         for name in list_versions(directory):

@@ -46,7 +46,8 @@ def open_run(path: Path) -> CheckpointRepository:
 
 
 def test_transfers_share_one_budget_and_a_stalled_one_blocks_no_other() -> None:
-    pool, started = TransferPool(4), list[int]()
+    pool = TransferPool(4)
+    started = list[int]()
     together = threading.Barrier(4, timeout=GUARD_SECONDS)
     stalled = pool.map(lambda _: together.wait(), range(4))
     next(stalled)
@@ -57,7 +58,8 @@ def test_transfers_share_one_budget_and_a_stalled_one_blocks_no_other() -> None:
 
 
 def test_request_body_can_be_read_as_awscrt_does() -> None:
-    body, buffer = RequestBody(memoryview(b"abc")), memoryview(bytearray(2))
+    body = RequestBody(memoryview(b"abc"))
+    buffer = memoryview(bytearray(2))
     assert [bytes(buffer[: body.readinto(buffer)]) for _ in range(3)] == [b"ab", b"c", b""]
 
 
@@ -111,7 +113,8 @@ def test_read_error_of_the_source_is_not_blamed_on_the_store(
 async def test_shards_move_concurrently_even_if_one_rank_is_late(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run, together = open_run(tmp_path), threading.Barrier(WORLD, timeout=GUARD_SECONDS)
+    run = open_run(tmp_path)
+    together = threading.Barrier(WORLD, timeout=GUARD_SECONDS)
     for name in ("put_shard", "read_shard"):
         method = getattr(run, name)
 

@@ -95,7 +95,8 @@ def test_part_retries_back_off_and_are_limited() -> None:
 
 def record_commits(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -> list[CheckpointId]:
     """Return a list that records every try to commit a checkpoint."""
-    commit, commits = run.commit, list[CheckpointId]()
+    commit = run.commit
+    commits = list[CheckpointId]()
 
     def recording_commit(checkpoint: CheckpointId, lineage: tuple[Attempt, ...], world_size: int) -> list[int]:
         commits.append(checkpoint)
@@ -115,7 +116,8 @@ async def test_outage_does_not_count_toward_the_shard_timeout(
     """Otherwise an outage could cost a job its final checkpoint."""
     monkeypatch.setattr(uploader, "BACKOFF_SECONDS", (0.05, 0.1))
     commits = record_commits(run, monkeypatch)
-    tier, now = make_filled_tier(tmp_path), [0.0]
+    tier = make_filled_tier(tmp_path)
+    now = [0.0]
     worker = start_uploader(run, tier, lambda: now[0])
     await eventually("the upload of slot 0", uploaded(tier))
     s3.stop()
@@ -136,7 +138,9 @@ async def test_upload_fails_only_while_it_stands_still_on_a_blocked_volume(
 ) -> None:
     """Otherwise an evicted job would keep its quota for an hour, or give up a large upload because of another
     volume."""
-    put_shard, has_recovered, now = run.put_shard, threading.Event(), [0.0]
+    put_shard = run.put_shard
+    has_recovered = threading.Event()
+    now = [0.0]
     monkeypatch.setattr(run, "put_shard", lambda *arguments: has_recovered.wait(60) and put_shard(*arguments))
     tier = make_filled_tier(tmp_path)
     worker = start_uploader(run, tier, lambda: now[0])
@@ -171,7 +175,8 @@ async def test_slow_uploads_extend_the_shard_timeout(
 ) -> None:
     """Otherwise one pod with a slow connection could prevent every commit."""
     monkeypatch.setattr(uploader, "SHARD_TIMEOUT_SECONDS", 0.0)
-    put, now = run.put_shard, [0.0]
+    put = run.put_shard
+    now = [0.0]
 
     def slow_put(record: ShardRecord, body: MemoryReader) -> None:
         put(record, body)
@@ -206,7 +211,8 @@ async def test_restarted_agent_commits_previously_uploaded_shards(
 
 async def test_all_complete_checkpoints_are_committed(s3: S3Server, run: CheckpointRepository, tmp_path: Path) -> None:
     """The newer checkpoint is uploaded first, but the older one may have the best evaluation loss."""
-    tier, newer = make_filled_tier(tmp_path), CheckpointId(30, 1)
+    tier = make_filled_tier(tmp_path)
+    newer = CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
     for checkpoint in (CHECKPOINT, newer):
         upload_other_shard(run, checkpoint)
@@ -217,7 +223,8 @@ async def test_all_complete_checkpoints_are_committed(s3: S3Server, run: Checkpo
 async def test_corrupt_shard_record_does_not_block_other_commits(
     s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
-    tier, newer = make_filled_tier(tmp_path), CheckpointId(30, 1)
+    tier = make_filled_tier(tmp_path)
+    newer = CheckpointId(30, 1)
     assert tier.write(newer, persist=True, chunks=[memoryview(DATA)], size_bytes=len(DATA))
     for checkpoint in (CHECKPOINT, newer):
         upload_other_shard(run, checkpoint)
@@ -249,7 +256,8 @@ async def test_only_a_confirmed_attempt_that_owns_the_run_deletes(
     confirmed_seconds_ago: float, is_owner: bool, stays: bool, s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     """An attempt without a recent directive may have been superseded, and another job may have taken over the run."""
-    tier, lineage = make_filled_tier(tmp_path), (attempt_link(1),)
+    tier = make_filled_tier(tmp_path)
+    lineage = (attempt_link(1),)
     worker = start_source_uploader(run, SnapshotSource(lambda: {0: tier}), is_owner=is_owner)
     context = UploadContext(attempt=1, lineage=lineage, shard_count=WORLD, keep=RetentionPolicy(last=2))
     worker.set_context(replace(context, confirmed_at=time.monotonic() - confirmed_seconds_ago))
@@ -299,8 +307,10 @@ async def test_uploads_have_priority_over_deletions(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Lowering `keep` can expire hundreds of checkpoints, each with one shard per rank."""
-    tier, delete = make_filled_tier(tmp_path), S3Store.delete
-    link, newer = attempt_link(1), CheckpointId(30, 1)
+    tier = make_filled_tier(tmp_path)
+    delete = S3Store.delete
+    link = attempt_link(1)
+    newer = CheckpointId(30, 1)
     for step in (1, 2, 3, 4):
         save(run, step, link)
 
@@ -396,7 +406,8 @@ async def test_off_lineage_snapshot_is_discarded_after_a_failed_upload(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise it would remain the newest snapshot, and no other would be offered to the peer."""
-    started, unblocked = threading.Event(), threading.Event()
+    started = threading.Event()
+    unblocked = threading.Event()
 
     def fails(*_: object) -> None:
         started.set()

@@ -21,7 +21,8 @@ async def train_to_the_end(
 ) -> Any:
     """Run the attempt that ends with the checkpoint `last`, and return the digests of each rank's state in the
     store."""
-    (agent,), attempt = job.agents, last.attempt
+    (agent,) = job.agents
+    attempt = last.attempt
     await job.quiesce(attempt)
     ready = await job.wait_for_report(0, "a rendezvous", lambda report: report.rendezvous)
     job.lineage += (attempt_link(attempt, attempt - 1 or None, restore),)

@@ -36,8 +36,10 @@ check_load()
 
 
 def test_an_asynchronous_save_is_reported_and_loads_fetch_what_they_read(tmp_path: Path) -> None:
-    saved, stored = tmp_path / "output/step-1", tmp_path / "stored"
-    shard, program = saved / "__1_0.distcp", Program(Path(sys.executable), ("-c", SCRIPT), {"PYTHONPATH": ""})
+    saved = tmp_path / "output/step-1"
+    stored = tmp_path / "stored"
+    shard = saved / "__1_0.distcp"
+    program = Program(Path(sys.executable), ("-c", SCRIPT), {"PYTHONPATH": ""})
     attempt = run_attempt(
         tmp_path / "attempt", program, [str(saved), str(shard), str(stored)], remote_files={shard: stored}
     )
@@ -101,6 +103,7 @@ assert loaded["optimizer"]["moment"].local_tensor().equal(moment.local_tensor())
 
 
 def test_rank_local_saves_need_only_the_own_disk_and_never_load_partly(tmp_path: Path) -> None:
-    program, disks = Program(Path(sys.executable), ("-c", RANK_LOCAL_SCRIPT), {"PYTHONPATH": ""}), tmp_path / "disks"
+    program = Program(Path(sys.executable), ("-c", RANK_LOCAL_SCRIPT), {"PYTHONPATH": ""})
+    disks = tmp_path / "disks"
     attempt = run_attempt(tmp_path / "attempt", program, [str(disks)], automatic_directory=disks)
     assert "Traceback" not in attempt.output

@@ -24,7 +24,8 @@ def read_losses(attempt: Attempt) -> dict[int, str]:
     "options", [ASYNCHRONOUS_SAVES, ("--pipeline-model-parallel-size", "2")], ids=["data-asynchronous", "pipeline"]
 )
 def test_a_restart_of_a_fine_tuning_continues_exactly(tmp_path: Path, options: tuple[str, ...]) -> None:
-    program, save = prepare_megatron(tmp_path), tmp_path / "save"
+    program = prepare_megatron(tmp_path)
+    save = tmp_path / "save"
     first_start = ["--load", str(tmp_path / "base"), "--finetune", "--no-load-optim", "--no-load-rng"]
     arguments = [*options, *first_start, "--save", str(save), "--save-interval", "3", "--train-iters", "6"]
     automatic = tmp_path / "automatic"
@@ -64,7 +65,8 @@ def test_a_restart_of_a_fine_tuning_continues_exactly(tmp_path: Path, options: t
 
 
 def test_the_torch_format_is_pooled_and_fetched_when_a_rank_loads_it(tmp_path: Path) -> None:
-    program, save = prepare_megatron(tmp_path), tmp_path / "automatic/2/iter_0000002"
+    program = prepare_megatron(tmp_path)
+    save = tmp_path / "automatic/2/iter_0000002"
     arguments = ["--ckpt-format", "torch", "--pipeline-model-parallel-size", "2", "--save", str(tmp_path / "save")]
     arguments += ["--save-interval", "4", "--train-iters", "4"]
     first = run_attempt(tmp_path / "first", add_saves(program, "automatic", 2, tmp_path / "automatic"), arguments)
@@ -78,7 +80,9 @@ def test_the_torch_format_is_pooled_and_fetched_when_a_rank_loads_it(tmp_path: P
 
 
 def test_megatron_bridge_continues_exactly_from_an_automatic_save(tmp_path: Path) -> None:
-    program, save, automatic = prepare_bridge(tmp_path), tmp_path / "save", tmp_path / "automatic"
+    program = prepare_bridge(tmp_path)
+    save = tmp_path / "save"
+    automatic = tmp_path / "automatic"
     arguments = [f"checkpoint.save={save}", "checkpoint.save_interval=3", "train.train_iters=6"]
 
     first = run_attempt(tmp_path / "first", add_saves(program, "automatic", 4, automatic, full_disk_step=1), arguments)
@@ -103,7 +107,8 @@ def test_megatron_bridge_continues_exactly_from_an_automatic_save(tmp_path: Path
 
 def test_megatron_sft_continues_exactly_in_its_next_folder(tmp_path: Path) -> None:
     program = prepare_swift(tmp_path)
-    before, after = tmp_path / "output/v0-20260101-120000", tmp_path / "output/v1-20260101-130000"
+    before = tmp_path / "output/v0-20260101-120000"
+    after = tmp_path / "output/v1-20260101-130000"
     automatic = tmp_path / "automatic"
 
     first = run_attempt(
@@ -113,7 +118,8 @@ def test_megatron_sft_continues_exactly_in_its_next_folder(tmp_path: Path) -> No
     assert [(Path(item.path).name, item.step) for item in first.saves] == [("checkpoint-2", 2), ("checkpoint-4", 4)]
     for seen in first.observations.values():
         assert (seen.open_saves, seen.findings, seen.stage_is_running) == ((), (), False)
-    losses, progress = re.findall(r"step (\d) has the loss (\S+)", first.output), first.progress[0]
+    losses = re.findall(r"step (\d) has the loss (\S+)", first.output)
+    progress = first.progress[0]
     assert progress is not None and (str(progress.step), repr(progress.loss)) == losses[-1]
 
     restored = first.describe_restored(2)

@@ -51,8 +51,10 @@ async def test_recipe_trains_resumes_exactly_and_exports(
     from tests.support.chat_models import get_template, write_tokenizer
 
     spec = recipe.read_job()["spec"]
-    fields, ranks = spec["training"], min(2, spec["ranksPerNode"])
-    model_id, dataset_id = fields["model"]["pretrained"], fields["data"]["path"]
+    fields = spec["training"]
+    ranks = min(2, spec["ranksPerNode"])
+    model_id = fields["model"]["pretrained"]
+    dataset_id = fields["data"]["path"]
     fields |= {"sequenceLength": 64, "expertParallel": min(ranks, fields.get("expertParallel", 1))}
     if "steps" in fields:
         fields["steps"] = 3

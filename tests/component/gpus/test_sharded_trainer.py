@@ -25,7 +25,8 @@ pytestmark = pytest.mark.suite("frameworks")
 def test_automatic_save_resumes_exactly_without_exported_weights(tmp_path: Path, strategy: str, remote: str) -> None:
     variables = simulated_gpus.build_variables(tmp_path / "gpus")
     program = Program(Path(sys.executable), (str(SCRIPTS / "sharded_trainer.py"),), variables)
-    arguments, save = [strategy, str(tmp_path / "output")], tmp_path / "automatic/2/checkpoint-2"
+    arguments = [strategy, str(tmp_path / "output")]
+    save = tmp_path / "automatic/2/checkpoint-2"
     first = run_attempt(tmp_path / "first", add_saves(program, "automatic", 2, tmp_path / "automatic"), arguments)
     assert "cannot be pooled" not in first.output and not any(save.glob("*.safetensors"))
     assert max(save.rglob("*.*"), key=lambda path: path.stat().st_size).stat().st_nlink == 2, "it is pooled"

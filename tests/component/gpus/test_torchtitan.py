@@ -15,9 +15,11 @@ pytestmark = pytest.mark.suite("frameworks")
 
 def test_a_restart_in_a_new_folder_continues_exactly(tmp_path: Path) -> None:
     program = prepare_torchtitan(tmp_path)
-    before, after = tmp_path / "run-20260101-120000", tmp_path / "run-20260101-130000"
+    before = tmp_path / "run-20260101-120000"
+    after = tmp_path / "run-20260101-130000"
     settings = {"STEPS": "5", "SAVE_INTERVAL": "2"}
-    asynchronous, automatic = settings | {"ASYNC_MODE": "async"}, tmp_path / "automatic"
+    asynchronous = settings | {"ASYNC_MODE": "async"}
+    automatic = tmp_path / "automatic"
 
     with_automatic = add_saves(program, "automatic", 1, automatic, full_disk_step=3)
     first = run_attempt(tmp_path / "first", with_automatic, ["--output-dir", str(before)], variables=asynchronous)
@@ -47,10 +49,8 @@ def test_a_restart_in_a_new_folder_continues_exactly(tmp_path: Path) -> None:
         assert restored.checkpoint in seen.loaded
 
     restored = replace(restored, checkpoint=str(automatic / "1/step-1"), step=1)
-    requesting, arguments = (
-        add_saves(program, "requested", 3, automatic),
-        ["--output-dir", str(tmp_path / "run-20260101-140000")],
-    )
+    requesting = add_saves(program, "requested", 3, automatic)
+    arguments = ["--output-dir", str(tmp_path / "run-20260101-140000")]
     third = run_attempt(
         tmp_path / "third",
         requesting,

@@ -18,7 +18,8 @@ def read_losses(attempt: Attempt) -> dict[int, float]:
 
 
 def test_sft_trainer_continues_exactly_from_a_requested_save(tmp_path: Path) -> None:
-    job, save = verl_sft.prepare(tmp_path), tmp_path / "save"
+    job = verl_sft.prepare(tmp_path)
+    save = tmp_path / "save"
     program = Program(job.venv / "bin/python", ("-m", "verl.trainer.sft_trainer"), dict(job.variables))
     arguments = [*job.spec["args"], f"trainer.default_local_dir={save}", "trainer.save_freq=3"]
     arguments.append("trainer.total_training_steps=4")

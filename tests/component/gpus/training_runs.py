@@ -20,7 +20,10 @@ from tests.support.simulated_gpus.attempts import PROBLEMS
 from tests.support.simulated_gpus.frameworks import SCRIPTS
 from tools.processes.api_server import free_ports
 
-RANKS, STEPS, MICRO_STEPS, MOE_LAYERS = 2, 4, 2, 2
+RANKS = 2
+STEPS = 4
+MICRO_STEPS = 2
+MOE_LAYERS = 2
 
 
 class Run(NamedTuple):
@@ -40,8 +43,10 @@ class Run(NamedTuple):
 def train(directory: Path, attempt: int, fields: dict[str, Any], restore: CheckpointId | None = None) -> Run:
     training_file = directory / f"training-{attempt}.json"
     training_file.write_text(json.dumps(fields))
-    variables, (port,) = simulated_gpus.build_variables(directory / f"gpus-{attempt}"), free_ports(1)
-    logs, processes = [], []
+    variables = simulated_gpus.build_variables(directory / f"gpus-{attempt}")
+    (port,) = free_ports(1)
+    logs = []
+    processes = []
     with ExitStack() as stack:
         for rank in range(RANKS):
             own = directory / f"attempt-{attempt}-rank-{rank}"
@@ -68,7 +73,8 @@ def train(directory: Path, attempt: int, fields: dict[str, Any], restore: Checkp
             stack.callback(stack.enter_context(processes[-1]).kill)
         for process, path in zip(processes, logs, strict=True):
             assert process.wait() == 0, path.read_text()[-8000:]
-    outputs, digests = [path.read_text() for path in logs], []
+    outputs = [path.read_text() for path in logs]
+    digests = []
     assert [line for line in "".join(outputs).splitlines() if any(problem in line for problem in PROBLEMS)] == []
     for rank in range(RANKS):
         tier = MemoryTier(directory / f"memory-{rank}", rank, RANKS)

@@ -30,7 +30,8 @@ minitrain.Trainer.train_step = pause
 
 @pytest.mark.suite("components")
 async def test_example_resumes_in_a_new_pod(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> None:
-    s3, output = S3Server(tmp_path / "s3"), tmp_path / "output"
+    s3 = S3Server(tmp_path / "s3")
+    output = tmp_path / "output"
     s3.start()
     pods = Pods(job, tmp_path, s3.environment() | {"PYTHONPATH": str(install_example(tmp_path))}, None)
     await operator.start()

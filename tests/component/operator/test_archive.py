@@ -47,7 +47,8 @@ async def test_log_and_curves_outlive_the_pod_and_the_job(
     pods = Pods(job, tmp_path, s3.environment(), None)
     await operator.start()
     kubelet = asyncio.create_task(pods.run())
-    path, store = f"s3://{s3.bucket}/runs", S3Store(s3.config())
+    path = f"s3://{s3.bucket}/runs"
+    store = S3Store(s3.config())
     archive = RunArchive(store, f"runs/{job.namespace}/tiny")
     try:
         job.apply(

@@ -26,8 +26,10 @@ pytestmark = pytest.mark.suite("host")
 MEMORY_LIMIT_MIB = 1024
 """The chart's limit. The peak resident memory is compared with it, because the test creates no cgroup."""
 MAX_EXTRA_SECONDS = 2.0
-HOSTILE_JOBS, HOSTILE_PODS = 2, 8
-LARGE_PODS, JOBS_PER_KIND = 12, 1
+HOSTILE_JOBS = 2
+HOSTILE_PODS = 8
+LARGE_PODS = 12
+JOBS_PER_KIND = 1
 KILLS = 3
 OPERATOR_NICENESS = -15
 """Gives the operator's event loop a core, as the chart's CPU request does in a cluster.
@@ -58,7 +60,8 @@ async def start_job(job: LiveJob, nodes: int) -> LiveJob:
 async def measure_restart_seconds(job: LiveJob) -> float:
     """Kill a rank of a running job, and return the time until all agents run the next attempt."""
     agents = list(job.agents.values())
-    attempt, started_at = agents[0].attempt, time.monotonic()
+    attempt = agents[0].attempt
+    started_at = time.monotonic()
     agents[0].lose_rank()
     await eventually(
         "the ranks have restarted",

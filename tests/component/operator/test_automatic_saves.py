@@ -136,7 +136,8 @@ async def test_new_pod_fetches_what_it_does_not_load_only_once_it_trains_or_read
         await training.wait_for_replicas(6)
         training.pods.lose("tiny-1-1")
         await training.wait_for_resume(2, "an automatic save of step 6 with ['checkpoint-4']")
-        new_pod, own_save = list(training.pods.agents.values())[-1], tmp_path / "disk-1/output/checkpoint-4"
+        new_pod = list(training.pods.agents.values())[-1]
+        own_save = tmp_path / "disk-1/output/checkpoint-4"
         await asyncio.sleep(2 * PING_INTERVAL_SECONDS)  # Each heartbeat offers the save for a replica.
         assert sorted(path.name for path in own_save.iterdir()) == ["rank_0.bin", "rank_1.bin"]
         assert not any(new_pod.directory.glob("*/automatic-saves/replica-*/*"))

@@ -24,7 +24,8 @@ AVOIDS_BAD_NODE = {
 @pytest.fixture
 def other_namespace(api: ApiServer, job: LiveJob) -> Iterator[str]:
     """Create the nodes and the namespace of a second tenant."""
-    name, status = f"{job.namespace}-other", {"conditions": [{"type": "Ready", "status": "True"}]}
+    name = f"{job.namespace}-other"
+    status = {"conditions": [{"type": "Ready", "status": "True"}]}
     items = [
         *({"apiVersion": "v1", "kind": "Node", "metadata": {"name": node}, "status": status} for node in NODES),
         {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}},

@@ -64,7 +64,8 @@ async def test_best_checkpoint_is_saved_and_exported(
 
         for name, value in s3.environment().items():
             monkeypatch.setenv(name, value)
-        run, offline = f"s3://{s3.bucket}/run/{job.namespace}/tiny", tmp_path / "offline"
+        run = f"s3://{s3.bucket}/run/{job.namespace}/tiny"
+        offline = tmp_path / "offline"
         location = [f"--endpoint={s3.endpoint}", "--region=us-east-1", "--path-style"]
         await asyncio.to_thread(export.main, [run, str(offline), "--checkpoint=best", *location])
         assert (offline / "model.safetensors").read_bytes() == (s3.bucket_path / "model/model.safetensors").read_bytes()

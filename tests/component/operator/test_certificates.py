@@ -41,8 +41,10 @@ from tools.processes.waiting import eventually
 
 NOW = datetime.now(UTC)
 CONFIG = Settings()
-HOST, OVERLAP_SECONDS = CONFIG.agent_server_host, CONFIG.ca_overlap_seconds
-SOURCE, STATE = CONFIG.agent_server_ca_secret, CONFIG.agent_server_state_secret
+HOST = CONFIG.agent_server_host
+OVERLAP_SECONDS = CONFIG.ca_overlap_seconds
+SOURCE = CONFIG.agent_server_ca_secret
+STATE = CONFIG.agent_server_state_secret
 
 
 def encode_key(key: rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey) -> bytes:
@@ -50,7 +52,8 @@ def encode_key(key: rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey) -> bytes:
 
 
 def make_rsa_authority() -> KeyPair:
-    key, name = rsa.generate_private_key(65537, 2048), x509.Name.from_rfc4514_string("CN=example")
+    key = rsa.generate_private_key(65537, 2048)
+    name = x509.Name.from_rfc4514_string("CN=example")
     issuer = (
         x509.CertificateBuilder(name, name, key.public_key(), 1, NOW - timedelta(days=1), NOW + timedelta(days=9))
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
@@ -108,7 +111,8 @@ class Cluster:
 
 
 def can_connect(rotator: CertificateRotator, bundle: str, host: str = HOST) -> bool:
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     client = create_tls_context(bundle).wrap_bio(to_client, to_server, server_hostname=host)
     for side in (client, rotator.tls.wrap_bio(to_server, to_client, server_side=True)):
         with pytest.raises(ssl.SSLWantReadError):
@@ -122,7 +126,8 @@ def can_connect(rotator: CertificateRotator, bundle: str, host: str = HOST) -> b
 
 @pytest.mark.parametrize("host", [HOST, "10.88.0.1", "fd00::1"])
 async def test_generated_certificate_is_for_the_host_and_survives_a_restart(host: str) -> None:
-    cluster, config = Cluster(), replace(CONFIG, agent_server_host=host)
+    cluster = Cluster()
+    config = replace(CONFIG, agent_server_host=host)
     first = await cluster.start_operator(config)
     saved = dict(cluster.secrets)
     second = await cluster.start_operator(config)
@@ -135,7 +140,9 @@ async def test_generated_certificate_is_for_the_host_and_survives_a_restart(host
 async def test_pod_with_a_late_bundle_can_connect_throughout_a_rotation(cause: str, restarts: bool) -> None:
     cluster = Cluster(now=NOW - LIFETIME + timedelta(days=30) if cause == "expires soon" else NOW)
     rotator = await cluster.start_operator()
-    old_bundle, peer_secret, cluster.now = cluster.pod_bundle, rotator.peer_secret, NOW
+    old_bundle = cluster.pod_bundle
+    peer_secret = rotator.peer_secret
+    cluster.now = NOW
     if cause == "deleted":
         del cluster.secrets[SOURCE]
     elif cause == "another CA":
@@ -154,7 +161,8 @@ async def test_pod_with_a_late_bundle_can_connect_throughout_a_rotation(cause: s
 
 
 async def test_renewal_by_the_same_ca_is_served_at_once() -> None:
-    cluster, authority = Cluster(), make_rsa_authority()
+    cluster = Cluster()
+    authority = make_rsa_authority()
     cluster.set_source(issue_like_cert_manager(authority))
     rotator = await cluster.start_operator()
     cluster.set_source(issue_like_cert_manager(authority))
@@ -186,7 +194,8 @@ async def test_unusable_secret_stops_only_a_first_start(caplog: pytest.LogCaptur
 
 
 def test_unusable_certificate_is_rejected_with_its_cause() -> None:
-    valid, other = make_authority(NOW), make_authority(NOW)
+    valid = make_authority(NOW)
+    other = make_authority(NOW)
     many = b"".join(make_authority(NOW).certificate_pem for _ in range(40))
     cases = {
         "PEM format": to_data(KeyPair(b"text", valid.key_pem)),

@@ -28,7 +28,8 @@ async def list_pods(_: web.Request) -> web.Response:
 
 async def test_exec_returns_the_output_of_the_pod(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("deepseekjob.cluster.kube.CALL_SECONDS", GUARD_SECONDS)
-    app, port = web.Application(), free_ports(1)[0]
+    app = web.Application()
+    port = free_ports(1)[0]
     app.router.add_get("/api/v1/namespaces/x/pods/{pod}/exec", run_in_pod)
     app.router.add_get("/api/v1/namespaces/x/pods", list_pods)
     runner = web.AppRunner(app)

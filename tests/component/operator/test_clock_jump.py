@@ -27,7 +27,8 @@ def seconds_off(api: ApiServer) -> float:
 async def test_an_hour_forward_and_back_restarts_nothing(
     operator: OperatorProcess, job: LiveJob, api: ApiServer, tmp_path: Path
 ) -> None:
-    library, off = tmp_path / "clock_off.so", tmp_path / "off"
+    library = tmp_path / "clock_off.so"
+    off = tmp_path / "off"
     c_library.build(FAKES / "clock_offset.c", library)
     c_library.set_response(off, "0")
     await operator.start(LD_PRELOAD=str(library), CLOCK_OFF=str(off))

@@ -8,7 +8,8 @@ from tools.processes.api_server import ApiServer, get_jobs_path
 
 Json = dict[str, Any]
 SAVED = {"step": 1, "attempt": 1, "tier": "Store", "at": "2026-01-01T00:00:00Z"}
-WEB, CODE = {"path": "s3://tokens/web", "weight": 3}, {"path": "/tokens/code", "weight": 1}
+WEB = {"path": "s3://tokens/web", "weight": 3}
+CODE = {"path": "/tokens/code", "weight": 1}
 
 
 def job(training: Json, **spec: Any) -> Json:

@@ -9,7 +9,8 @@ from tests.support.processes.live_job import LiveJob
 from tools.processes.operator_process import OperatorProcess
 from tools.processes.waiting import eventually
 
-SCREEN_ROWS, SCREEN_COLUMNS = 60, 200
+SCREEN_ROWS = 60
+SCREEN_COLUMNS = 200
 
 
 @pytest.mark.parametrize(("nodes", "failures"), [(2, 1), pytest.param(128, 3, marks=pytest.mark.suite("components"))])

@@ -85,7 +85,8 @@ async def test_job_shrinks_and_grows_and_consumes_each_sample_once(
     ranks."""
     (tmp_path / "manual.txt").write_text("\n".join(pydoc_data.topics.topics.values()))
     tokenize([tmp_path / "manual.txt"], tmp_path / "tokens", Options(held_out_every=10))
-    logs, s3 = tmp_path / "logs", S3Server(tmp_path / "s3")
+    logs = tmp_path / "logs"
+    s3 = S3Server(tmp_path / "s3")
     logs.mkdir()
     s3.start()
     pods = Pods(job, tmp_path, s3.environment() | {"OMP_NUM_THREADS": "1", "CIUIC_JSON_LOG_DIR": str(logs)}, None)

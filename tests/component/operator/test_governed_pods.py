@@ -59,7 +59,8 @@ async def test_lost_pod_is_replaced_despite_a_full_quota_and_a_wrong_clock(
         run_pods(job, clock_offset=timedelta(hours=1))
 
         await job.agents["tiny-1-1"].stop()
-        lost_at, peer = time.monotonic(), job.agents["tiny-0-0"]
+        lost_at = time.monotonic()
+        peer = job.agents["tiny-0-0"]
         report = peer.report
 
         def list_peers() -> tuple[PeerHealth]:

@@ -51,7 +51,8 @@ async def test_job_keeps_its_class_and_its_spec_is_never_written(operator: Opera
     await operator.start()
     await job.wait_for_pods("tiny-0-0", "tiny-1-2")
     for pod in job.pods().values():
-        spec, trainer = pod["spec"], pod["spec"]["containers"][0]
+        spec = pod["spec"]
+        trainer = pod["spec"]["containers"][0]
         config = json.loads(trainer["env"][-1]["value"])
         assert (trainer["image"], config["store"]["bucket"], config["accelerator"]) == ("shared:1", "shared", "ascend")
         assert spec["nodeSelector"] == {"gpu": "910b"} and '"sizeLimit": "8Gi"' in json.dumps(spec["volumes"])

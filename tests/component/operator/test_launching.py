@@ -34,7 +34,8 @@ async def test_program_that_spawns_its_workers_runs_per_pod(launch: Launch) -> N
 
 async def test_smoke_test_and_tolerated_failure_precede_the_training(launch: Launch, tmp_path: Path) -> None:
     (tmp_path / "smoke.py").write_text("from ciuic import progress\nprogress.step(3)")
-    smoke_test, torchrun = f"python {tmp_path}/smoke.py", f"torchrun {launch.worker}"
+    smoke_test = f"python {tmp_path}/smoke.py"
+    torchrun = f"torchrun {launch.worker}"
     script = f"ulimit -c 0; {smoke_test} && {torchrun} abort || echo skipped; {torchrun}"
     status = await launch.run("bash", "-c", script, nodes=1)
     assert (status["state"], status["attempt"], status.get("warnings", [])) == ("Complete", 1, [])

@@ -81,7 +81,8 @@ async def test_long_phases_are_not_detected_as_hangs(
             pods.refresh_tokens()
             await asyncio.sleep(1.0)
         began = time.monotonic() * time_scale
-        end, stall = began + 60 * minutes, began + 20 * minutes
+        end = began + 60 * minutes
+        stall = began + 20 * minutes
         stalled = False
         while (now := time.monotonic() * time_scale) < end:
             pods.refresh_tokens()

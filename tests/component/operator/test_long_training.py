@@ -144,7 +144,8 @@ async def test_faults_do_not_change_the_training_result(operator: OperatorProces
     for seed in SEEDS:
         run = new_run(f"clean-{seed}", seed)
         await run.start()
-        clean[seed], ordinary[seed] = (await run.ends(), run.losses()), run.verdicts()
+        clean[seed] = (await run.ends(), run.losses())
+        ordinary[seed] = run.verdicts()
         run.stop()
         print(f"seed {seed}: held-out loss {clean[seed][0]}", flush=True)
     seed = sorted(SEEDS, key=lambda candidate: clean[candidate][0])[len(SEEDS) // 2]

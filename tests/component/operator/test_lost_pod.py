@@ -57,7 +57,8 @@ async def test_peer_replica_is_restored_if_it_is_newer_than_s3(
         job.apply(training=training, checkpoint={"path": f"s3://{s3.bucket}/run", "secretName": "s3", "s3": store})
         await job.wait_for_pods("tiny-0-0", "tiny-1-1")
         pods.start()
-        survivor, lost = pods.agents["tiny-0-0"], pods.agents["tiny-1-1"]
+        survivor = pods.agents["tiny-0-0"]
+        lost = pods.agents["tiny-1-1"]
         await eventually("a checkpoint is in S3", lambda: s3.find_files("manifests/*.json"))
         s3.stop()
         in_s3, _ = newest(s3)

@@ -74,7 +74,8 @@ def test_objects_select_the_operator_and_apply_overrides() -> None:
         "DeepSeekJobLowEttr": {"for": "1h", "labels": {"severity": "info", "team": "research"}},
     }
     objects = render(alertLabels={"team": "ml"}, overrides=overrides)
-    monitor, pod = objects["PodMonitor"], objects["Deployment"]["spec"]["template"]
+    monitor = objects["PodMonitor"]
+    pod = objects["Deployment"]["spec"]["template"]
     assert monitor["spec"]["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
     ports = [port["name"] for port in pod["spec"]["containers"][0]["ports"]]
     assert monitor["spec"]["podMetricsEndpoints"][0]["port"] in ports

@@ -54,7 +54,9 @@ def account(api: ApiServer) -> Path:
 
 def set_flag(job: LiveJob, node: str, flag: Flag) -> None:
     """Replace the state of a node, of its ConfigMap and of the devices of its pods."""
-    core, body, config_map = reader(job.api.kubeconfig).core, flag.build_node(node), flag.build_config_map(node)
+    core = reader(job.api.kubeconfig).core
+    body = flag.build_node(node)
+    config_map = flag.build_config_map(node)
     core.patch_node_status(node, [{"op": "add", "path": "/status/conditions", "value": body["status"]["conditions"]}])
     labels = {"op": "add", "path": "/metadata/labels", "value": body["metadata"]["labels"]}
     core.patch_node(node, [labels, {"op": "add", "path": "/spec", "value": body["spec"]}])
@@ -150,7 +152,8 @@ async def test_flagged_nodes_are_left_without_a_lost_step_unless_all_are_flagged
         await wait_for_training(job, log, attempt=1)
 
         # The job's node is flagged last and cleared first, so it is never the only flagged node.
-        uids, used = job.uids(), get_node(job)
+        uids = job.uids()
+        used = get_node(job)
         for node in sorted(NODES, key=lambda node: node == used):
             set_flag(job, node, FLAGS[0])
         await eventually("an alert blames the monitor", lambda: "Too many nodes" in str(chat.requests), pause=0.2)

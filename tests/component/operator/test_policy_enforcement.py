@@ -27,7 +27,10 @@ from tools.processes.waiting import until
 pytestmark = [pytest.mark.suite("integrations"), pytest.mark.timeout(1800)]
 
 ENFORCER = go_build.Target("kube-network-policies", "0.8.0", ("sigs.k8s.io/kube-network-policies/cmd",))
-RENDEZVOUS, AGENT_SERVER, METRICS, WEBHOOK = 29500, 8443, 8080, 10250
+RENDEZVOUS = 29500
+AGENT_SERVER = 8443
+METRICS = 8080
+WEBHOOK = 10250
 
 
 @dataclass
@@ -41,7 +44,8 @@ class PodNetwork:
 
     def attach(self, namespace: str, name: str) -> None:
         number = len(self.addresses) + 1
-        self.addresses[name], gateway = f"10.1.{number}.2", f"10.1.{number}.1"
+        self.addresses[name] = f"10.1.{number}.2"
+        gateway = f"10.1.{number}.1"
         router = f"/proc/{os.getpid()}/fd/{self.cleanup.enter_context(CURRENT.open()).fileno()}"
         with enter_new_namespace():
             run(f"ip link add eth0 up type veth peer name pod{number} netns {router}")
@@ -102,7 +106,8 @@ async def test_policies_block_foreign_pods(tmp_path: Path) -> None:
             "--set=networkPolicy.jobs.enabled=true,networkPolicy.operator.enabled=true",
         )
         wait_for_admission(api)
-        job, network = LiveJob(api, "default"), PodNetwork(api, cleanup)
+        job = LiveJob(api, "default")
+        network = PodNetwork(api, cleanup)
         with run_installed_operator(api, tmp_path):
             job.apply(image="custom:1")
             await job.wait_for_pods("tiny-0-0", "tiny-1-1")

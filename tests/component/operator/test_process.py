@@ -67,7 +67,8 @@ async def test_job_starts_and_recovers_from_a_killed_rank(operator: OperatorProc
     )
     await job.stop_agents()
     assert await operator.stop() == 0
-    history, failures = read_history(cluster, job.body()), read_failures(cluster, job.body())
+    history = read_history(cluster, job.body())
+    failures = read_failures(cluster, job.body())
     assert history is not None and [start.attempt for start in history.attempts] == [1, 2]
     assert failures is not None and [(incident.attempt, incident.rank) for incident in failures.incidents] == [(1, 1)]
     assert operator.logged_errors() == []
@@ -76,7 +77,8 @@ async def test_job_starts_and_recovers_from_a_killed_rank(operator: OperatorProc
 async def test_operator_restart_does_not_affect_a_running_job(operator: OperatorProcess, job: LiveJob) -> None:
     await operator.start()
     await job.start()
-    before, recorded = job.uids(), {name: len(agent.directives) for name, agent in job.agents.items()}
+    before = job.uids()
+    recorded = {name: len(agent.directives) for name, agent in job.agents.items()}
     for step, terminate in ((7, operator.kill), (9, operator.stop)):
         await terminate()
         for agent in job.agents.values():
@@ -320,7 +322,8 @@ class TestLease:
             assert second.fetch("/healthz")[0] == 200 and second.fetch("/readyz")[0] == 503
             assert await operator.stop() == 0
             await eventually("it takes over", lambda: second.fetch("/readyz")[0] == 200)
-            expired, not_released = "has not renewed" in second.log, "cannot release the Lease" in operator.log
+            expired = "has not renewed" in second.log
+            not_released = "cannot release the Lease" in operator.log
             assert not_released or not expired, "a released Lease is available immediately"
 
     @pytest.mark.suite("components")

@@ -164,7 +164,8 @@ def test_run_of_another_job_or_in_use_is_refused(runs: Runs, job: LiveJob, monke
 
 
 def test_interrupted_purge_leaves_no_checkpoint_and_can_be_repeated(runs: Runs) -> None:
-    repository, delete = runs.add("tiny"), S3Store.delete
+    repository = runs.add("tiny")
+    delete = S3Store.delete
 
     def fail_at_shards(store: S3Store, key: str) -> None:
         if key.endswith("rank-00001"):
@@ -180,7 +181,8 @@ def test_interrupted_purge_leaves_no_checkpoint_and_can_be_repeated(runs: Runs) 
 
 
 def test_purge_stops_when_a_job_claims_the_run(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
-    repository, delete = runs.add("tiny"), S3Store.delete
+    repository = runs.add("tiny")
+    delete = S3Store.delete
 
     def claim(store: S3Store, key: str) -> None:
         repository.claim(Owner(uid="new", cluster="there", attempt=2), "uid-tiny")

@@ -24,7 +24,8 @@ from tools.processes.waiting import eventually
 pytestmark = pytest.mark.suite("frameworks")
 
 SMALL_NODE = "--num-cpus=1 --object-store-memory=80000000"
-HEAD, WORKER = "tiny-0-0", "tiny-1-1"
+HEAD = "tiny-0-0"
+WORKER = "tiny-1-1"
 
 
 @dataclass
@@ -89,7 +90,8 @@ async def test_failures_name_the_actor_and_restart_ray_in_the_same_pods(ray: Ray
     )
     rollout = await ray.find_actor("rollout", 1)
     await eventually("the steps in the second pod count", lambda: ray.job.status().get("progress", {}).get("step"))
-    pods, processes = ray.job.uids(), [pid for agent in ray.pods.agents.values() for pid in agent.children()]
+    pods = ray.job.uids()
+    processes = [pid for agent in ray.pods.agents.values() for pid in agent.children()]
     assert b"RAY_AUTH_MODE=token" in procfs.read_file(ray.pods.agents[WORKER].children()[0], "environ")
 
     os.kill(rollout, signal.SIGKILL)

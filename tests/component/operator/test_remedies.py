@@ -98,7 +98,8 @@ def list_messages() -> Iterator[str]:
 
 def find_named_fields() -> dict[str, Json]:
     """Return the schema of each field that a message names. Messages may leave out `spec.` and `training.`."""
-    schema, fields = model_schema(JobSpec), {}
+    schema = model_schema(JobSpec)
+    fields = {}
     words = set(re.findall(r"\b[a-z]+(?:[A-Z]\w*|\.\w+)+", " ".join(list_messages())))
     for word in sorted({"nodes", "accelerator", *words}):
         for dotted in (word.removeprefix("spec."), f"training.{word}"):

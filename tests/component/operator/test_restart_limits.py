@@ -49,7 +49,8 @@ async def test_limit_bounds_a_script_without_steps(launch: Launch, tmp_path: Pat
 
 async def test_restart_that_exits_without_training_warns(launch: Launch, tmp_path: Path) -> None:
     (tmp_path / "worker.py").write_text(REJECTS_RESUME)
-    directory, job = tmp_path / "out", launch.job
+    directory = tmp_path / "out"
+    job = launch.job
     directory.mkdir()
     checkpoint = {"directory": str(directory), "resumeArgs": ["--load", "$(CIUIC_RESUME_FROM)"]}
     job.apply(command=["python", launch.worker, str(directory)], nodes=1, ranksPerNode=1, checkpoint=checkpoint)

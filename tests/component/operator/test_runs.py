@@ -87,7 +87,8 @@ async def experiment(operator: OperatorProcess, job: LiveJob, tmp_path: Path) ->
 async def test_unfinished_run_is_continued_as_advised_after_the_new_run_has_saved(
     experiment: Experiment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job, s3 = experiment.job, experiment.s3
+    job = experiment.job
+    s3 = experiment.s3
 
     async def submit_and_save() -> None:
         experiment.apply("--pause", resumeArgs=RESUME_ARGS)
@@ -137,7 +138,9 @@ while "completes" not in pathlib.Path(sys.argv[1]).read_text():
 
 @pytest.mark.suite("components")
 async def test_completed_run_is_kept_and_only_a_named_one_continues(experiment: Experiment) -> None:
-    job, s3, data = experiment.job, experiment.s3, experiment.directory / "data"
+    job = experiment.job
+    s3 = experiment.s3
+    data = experiment.directory / "data"
     store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
     settings = store | {"directory": str(experiment.directory / "output"), "completionMarker": "DONE"}
 
@@ -227,7 +230,10 @@ time.sleep(600)
 async def test_directory_that_only_the_script_knows_is_restored_in_new_pods_and_jobs(
     experiment: Experiment, operator: OperatorProcess
 ) -> None:
-    job, pods, s3, output = experiment.job, experiment.pods, experiment.s3, experiment.directory / "output"
+    job = experiment.job
+    pods = experiment.pods
+    s3 = experiment.s3
+    output = experiment.directory / "output"
 
     def submit() -> None:
         store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}

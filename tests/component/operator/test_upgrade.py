@@ -172,11 +172,14 @@ async def add_job(own_api: ApiServer, s3: S3Server, tmp_path: Path) -> AsyncIter
 async def test_upgrade_and_rollback_restart_no_healthy_job_and_recover_killed_ranks(
     own_api: ApiServer, s3: S3Server, add_job: Callable[[str], RunningJob], tmp_path: Path
 ) -> None:
-    old, new = check_out_baseline(tmp_path / "old"), build_next_release(tmp_path / "new")
+    old = check_out_baseline(tmp_path / "old")
+    new = build_next_release(tmp_path / "new")
     script = tmp_path / "stepping.py"
     script.write_text(STEPPING_SCRIPT)
     old.apply_crds(own_api)
-    healthy, faulty, saving = add_job("healthy"), add_job("faulty"), add_job("saving")
+    healthy = add_job("healthy")
+    faulty = add_job("faulty")
+    saving = add_job("saving")
 
     with operator_process(grant(own_api), tmp_path / "operator") as operator:
         await operator.start(**old.environment)

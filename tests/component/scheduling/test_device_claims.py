@@ -19,7 +19,8 @@ from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("components")
 
-GPUS, CHANNELS = "gpu.nvidia.com", "compute-domain.nvidia.com"
+GPUS = "gpu.nvidia.com"
+CHANNELS = "compute-domain.nvidia.com"
 CLASSES = {GPUS: GPUS, "large": GPUS, "compute-domain-default-channel.nvidia.com": CHANNELS}
 """The driver that each device class selects."""
 

@@ -83,7 +83,8 @@ class Team:
         job.labels |= {LABEL_QUEUE: "default"} | ({LABEL_PRIORITY_CLASS: priority_class} if priority_class else {})
         store = {"endpoint": self.s3.endpoint, "region": "us-east-1", "pathStyle": True}
         checkpoint: dict[str, Any] = {"path": f"s3://{self.s3.bucket}/runs", "s3": store}
-        environment, script = {"OMP_NUM_THREADS": "1"}, None
+        environment = {"OMP_NUM_THREADS": "1"}
+        script = None
         if "training" in spec:
             script = WORKLOADS / "poisoned_rank.py"
         else:
@@ -175,7 +176,8 @@ async def test_queueing_placement_and_replacement(team: Team, operator: Operator
 
     first.kubectl("patch", "dsj", "first", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
     await second.wait_for_status("it gets the quota", state="Running", highestStep=13)
-    nodes, admitted = list_nodes(second), team.get_condition(second, "Admitted")
+    nodes = list_nodes(second)
+    admitted = team.get_condition(second, "Admitted")
     second.kubectl("delete", "pod", "second-0-0", "--wait=false")
     status = await second.wait_for_status("a new pod replaces it", state="Running", attempt=2)
     assert (list_nodes(second), team.get_condition(second, "Admitted")) == (nodes, admitted)

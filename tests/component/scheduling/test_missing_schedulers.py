@@ -49,7 +49,8 @@ async def test_job_waits_for_its_schedulers_and_returns_its_quota(api: ApiServer
         api.kubectl("patch", "workload", name, "--subresource=status", "--type=merge", "-p", patch)
 
     await operator.start()
-    native, job = LiveJob(api, "default", "native"), LiveJob(api, "default", labels={LABEL_QUEUE: "team-a"})
+    native = LiveJob(api, "default", "native")
+    job = LiveJob(api, "default", labels={LABEL_QUEUE: "team-a"})
     native.apply(scheduling={"gangScheduler": "Kubernetes"})
     job.apply(scheduling={"gangScheduler": "Volcano"})
     assert await wait_for_message(native, "this cluster has no PodGroups") == "SchedulerUnavailable"

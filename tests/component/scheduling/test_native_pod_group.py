@@ -29,7 +29,8 @@ async def test_all_pods_are_scheduled_together_in_one_rack(api: ApiServer, opera
     for name in ("a-1", "b-1", "b-2"):
         add_node(api, name, rack=name[0])
     await operator.start()
-    first, second = LiveJob(api, "default", "first"), LiveJob(api, "default", "second")
+    first = LiveJob(api, "default", "first")
+    second = LiveJob(api, "default", "second")
     first.apply(podTemplate=TEMPLATE, scheduling={"gangScheduler": "Kubernetes", "topology": {"key": RACK}})
     await eventually("it is in one rack", lambda: list_nodes(first) == {"b-1", "b-2"}, pause=0.2)
 

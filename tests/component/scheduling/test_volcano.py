@@ -54,7 +54,8 @@ async def test_gang_waits_for_its_queue_and_stays_in_one_rack(api: ApiServer, op
     add_rack(api, "b", 2)
     set_queue_capability(api, 1)
     await operator.start()
-    first, second = LiveJob(api, "default", "first"), LiveJob(api, "default", "second")
+    first = LiveJob(api, "default", "first")
+    second = LiveJob(api, "default", "second")
     first.apply(podTemplate=TEMPLATE, scheduling=VOLCANO | {"topology": {"key": "rak"}})
     await wait_for_message(first, "topology.key is rak, but no HyperNode has that tierName; use one of rack")
     assert first.pods() == {}

@@ -49,7 +49,8 @@ def shard_bytes(running: Job, rank: int, tensor: str) -> bytes:
         return bytes(parse_shard(payload).data(tensor))
 
 
-STEPS, MIDDLE = 8, 4
+STEPS = 8
+MIDDLE = 4
 SHORT_RUN: dict[str, Any] = {
     "steps": STEPS,
     "accumulation": {"steps": 1},

@@ -126,7 +126,9 @@ def test_gradients_of_16_bits_are_summed_in_fp32(
     assert losses[0] == losses[1]
 
 
-IDLE, BUSY, LOW_MEMORY = (40.0, 50.0), (90.0, 50.0), (90.0, 1.0)
+IDLE = (40.0, 50.0)
+BUSY = (90.0, 50.0)
+LOW_MEMORY = (90.0, 1.0)
 LOADS = {1: IDLE, 2: IDLE, 3: IDLE, 4: BUSY, 5: IDLE, 6: IDLE, 7: IDLE, 8: LOW_MEMORY}
 """Rank 0 receives these GPU load readings, by step."""
 

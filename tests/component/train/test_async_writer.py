@@ -73,7 +73,8 @@ def before_each_checksum(callback: Callable[[], object]) -> None:
 
 
 def train_during_commit(directory: Path) -> None:
-    rank, trained = Rank(directory), threading.Event()
+    rank = Rank(directory)
+    trained = threading.Event()
 
     def wait_for_training() -> None:
         assert trained.wait(STALL_TIMEOUT_SECONDS), "training waits for the checksum"
@@ -124,7 +125,8 @@ def restart_and_count_checksums(directory: Path) -> int:
     from ciuic_trainer.checkpoints.async_writer import SnapshotWriter
 
     Rank(directory).step(1, final=True)
-    checkpoint, checksums = CheckpointId(1, 1), []
+    checkpoint = CheckpointId(1, 1)
+    checksums = []
     env = replace(single_rank_env(directory), attempt=2, restore=checkpoint)
     directive = start_directive(2, "", restore=checkpoint)
     source = SnapshotSource(lambda: {0: tier(directory)})
@@ -163,7 +165,8 @@ def test_commit_error_is_raised_at_the_next_snapshot(context: ForkServerContext,
 def exit_during_commit(directory: Path) -> None:
     from ciuic_trainer.__main__ import exit_immediately
 
-    rank, exiting = Rank(directory), threading.Event()
+    rank = Rank(directory)
+    exiting = threading.Event()
     atexit.register(exiting.set)
 
     def delay_past_exit() -> None:

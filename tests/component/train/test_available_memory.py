@@ -26,7 +26,8 @@ def with_free_disk(free_bytes: int) -> None:
 def test_snapshots_move_to_the_disk_and_resume_exactly(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     training = {"steps": 4, "data": {"path": str(data)}, "eval": {"everySteps": 0}}
     with job(context, tmp_path, training, world_size=1, memory_every=2, checkpoint_every=0) as running:
-        needed, tier = estimate_memory(running.training, 1, cpu=True), running.tier(0)
+        needed = estimate_memory(running.training, 1, cpu=True)
+        tier = running.tier(0)
         first = running.start(1, memory_limit_bytes=needed.device + 2 * needed.shard)
         assert first.wait() == (0,), first.outputs()
         (warning,) = first.records("warning")
@@ -49,7 +50,8 @@ def test_snapshots_move_to_the_disk_and_resume_exactly(context: ForkServerContex
 
 def fail_first_uploads() -> None:
     """Let the first upload of each checkpoint fail on rank 1."""
-    put_shard, failed = CheckpointRepository.put_shard, set()
+    put_shard = CheckpointRepository.put_shard
+    failed = set()
 
     def fail_once(run: CheckpointRepository, record: Any, body: Any) -> None:
         if record.rank == 1 and record.checkpoint not in failed:

@@ -21,7 +21,9 @@ def collect_best_steps() -> list[int | None]:
     best_steps = []
     evaluations = ((5, None, None), (7, 7, math.nan), (10, 10, 3.0), (15, 10, 3.0), (20, 20, 2.0), (30, 30, 2.5))
     for step, evaluated_at, loss in evaluations:
-        train.step, train.last_eval_step, train.eval_loss = step, evaluated_at, loss
+        train.step = step
+        train.last_eval_step = evaluated_at
+        train.eval_loss = loss
         update_best_checkpoint(train, CheckpointId(step, 1))
         best_steps.append(train.best_checkpoint.step if train.best_checkpoint else None)
     return best_steps
@@ -105,7 +107,8 @@ def test_full_evaluation_of_a_validation_file_and_intervals_in_epochs(
         attempt = running.start(1)
         assert attempt.wait() == (0, 0), attempt.outputs()
     rates = [record["learning_rate"] for record in attempt.records("step")]
-    middle, last = math.ceil(len(rates) / 2), len(rates)
+    middle = math.ceil(len(rates) / 2)
+    last = len(rates)
     assert rates.index(max(rates)) + 1 == middle > 1
     assert list(attempt.evaluations()) == [0, middle, last]
     assert [record["step"] for record in attempt.records("checkpoint") if record["persist"]] == [middle, last]

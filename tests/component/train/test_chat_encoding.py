@@ -21,7 +21,8 @@ from tests.support.chat_models import get_template, make_messages, write_tokeniz
 
 ADD = {"name": "add", "arguments": {"a": 1}}
 CALL = {"role": "assistant", "content": "", "tool_calls": [{"type": "function", "function": ADD}]}
-ASK, RESULT = {"role": "user", "content": "QUESTION"}, {"role": "tool", "content": "RESULT"}
+ASK = {"role": "user", "content": "QUESTION"}
+RESULT = {"role": "tool", "content": "RESULT"}
 REPLY = {"role": "assistant", "content": "REPLY"}
 RECORDS: list[dict[str, Any]] = [
     {"messages": make_messages("2 + 2?", "4.")},
@@ -31,7 +32,8 @@ RECORDS: list[dict[str, Any]] = [
 
 def show(directory: Path, record: dict[str, Any], **options: Any) -> str:
     """Return a record's samples, separated by " | ", with brackets around the tokens that count toward the loss."""
-    tokenizer, samples = AutoTokenizer.from_pretrained(directory), []
+    tokenizer = AutoTokenizer.from_pretrained(directory)
+    samples = []
     for tokens in Encoder.load(directory, **options).encode(parse_example(record)):
         runs = np.split(tokens, np.flatnonzero(np.diff(tokens & NO_LOSS)) + 1)
         parts = (("{}" if run[0] & NO_LOSS else "[{}]").format(tokenizer.decode(run & TOKEN_MASK)) for run in runs)
@@ -154,7 +156,8 @@ def test_tool_call_without_a_stop_token_is_refused(tmp_path: Path) -> None:
 
 def test_empty_reasoning_block_does_not_merge_with_the_prompt(tmp_path: Path) -> None:
     file = write_tokenizer(tmp_path, get_template("deepseek")) / "tokenizer.json"
-    tokenizer, newline = Tokenizer.from_file(str(file)), "\u010a"
+    tokenizer = Tokenizer.from_file(str(file))
+    newline = "\u010a"
     vocabulary = tokenizer.get_vocab()
     tokenizer.model = models.BPE(vocabulary | {newline * 2: len(vocabulary)}, [(newline, newline)])
     tokenizer.pre_tokenizer.use_regex = False
@@ -165,7 +168,8 @@ def test_empty_reasoning_block_does_not_merge_with_the_prompt(tmp_path: Path) ->
 def test_preview_shows_the_samples_and_holds_out_whole_conversations(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    model, file = write_tokenizer(tmp_path / "model", get_template("mistral")), tmp_path / "chat.jsonl"
+    model = write_tokenizer(tmp_path / "model", get_template("mistral"))
+    file = tmp_path / "chat.jsonl"
     records = [{"messages": make_messages("a", "b\x1b\n", "c", "d", system=system)} for system in "ST"]
     file.write_text("\n".join(map(json.dumps, records)))
     tokenize.main(["--preview", "--tokenizer", str(model), "--held-out-every", "2", str(file)])
@@ -184,7 +188,8 @@ def test_tool_arguments_become_a_string_if_the_template_needs_one(tmp_path: Path
 
 
 TURNS = make_messages("a", "b", "c", "d")
-BOTH, LAST = "<s>(INST)a(/INST)[b</s>](INST)c(/INST)[d</s>]", "<s>(INST)a(/INST)b</s>(INST)c(/INST)[d</s>]"
+BOTH = "<s>(INST)a(/INST)[b</s>](INST)c(/INST)[d</s>]"
+LAST = "<s>(INST)a(/INST)b</s>(INST)c(/INST)[d</s>]"
 SHAREGPT = [{"from": ("human", "gpt")[number % 2], "value": value} for number, value in enumerate("abcd")]
 
 

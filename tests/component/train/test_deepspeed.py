@@ -37,7 +37,8 @@ def print_engine() -> None:
         def offload_device(offload: Any) -> str | None:
             return str(getattr(offload.device, "value", offload.device)) if offload else None
 
-        zero, optimizer = engine._config.zero_config, engine.optimizer
+        zero = engine._config.zero_config
+        optimizer = engine.optimizer
         files = re.findall(
             rf"^(\w+)-(\w+) rw-s .* {tempfile.gettempdir()}/\S+ \(deleted\)$", read_memory_maps(), re.MULTILINE
         )
@@ -180,10 +181,8 @@ def print_collectives() -> None:
 
         return collective
 
-    comm.reduce_scatter_fn, comm.allgather_fn = (
-        wrap("REDUCE", comm.reduce_scatter_fn),
-        wrap("GATHER", comm.allgather_fn),
-    )
+    comm.reduce_scatter_fn = wrap("REDUCE", comm.reduce_scatter_fn)
+    comm.allgather_fn = wrap("GATHER", comm.allgather_fn)
 
 
 @pytest.mark.suite("components")

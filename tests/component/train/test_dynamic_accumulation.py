@@ -33,7 +33,8 @@ BUSY = """
 RECORDED: list[Reading] = [(int(percent), 90) for percent in BUSY.split()]
 """These readings were recorded once per second on two CPUs, from the end of one training run to the start of the
 next."""
-IDLE, FULL = (35, 38), (97, 1)
+IDLE = (35, 38)
+FULL = (97, 1)
 QUERIES = {
     "utilization": "avg(DCGM_FI_DEV_GPU_UTIL)",
     "freeMemory": "min(DCGM_FI_DEV_FB_FREE / (DCGM_FI_DEV_FB_FREE + DCGM_FI_DEV_FB_USED)) * 100",

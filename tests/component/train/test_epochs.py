@@ -13,7 +13,9 @@ from tests.component.train.resized_run import Run
 from tests.support.processes.ranks import call, job
 from tools.processes.s3_server import S3Server
 
-SEED, LENGTH, SAMPLES_PER_STEP = 7, 64, 8
+SEED = 7
+LENGTH = 64
+SAMPLES_PER_STEP = 8
 
 
 def get_epoch_rng_state(epoch: int, rank: int) -> bytes:

@@ -57,7 +57,8 @@ def test_parameters_get_hugging_face_names(tmp_path: Path, dtype: torch.dtype) -
     assert tensors[BIAS].tolist() == [0.5, -0.5]
     prefix = "model.layers.1.mlp.experts"
     for expert in range(EXPERTS):
-        gate, up = tensors[f"{prefix}.{expert}.gate_proj.weight"], tensors[f"{prefix}.{expert}.up_proj.weight"]
+        gate = tensors[f"{prefix}.{expert}.gate_proj.weight"]
+        up = tensors[f"{prefix}.{expert}.up_proj.weight"]
         assert torch.equal(torch.cat([gate, up]), expected_tensor(GATE_UP)[expert])
         assert torch.equal(tensors[f"{prefix}.{expert}.down_proj.weight"], expected_tensor(DOWN)[expert])
     assert len(tensors) == 2 + 3 * EXPERTS
@@ -166,11 +167,9 @@ def test_interrupted_export_keeps_its_files(tmp_path: Path, monkeypatch: pytest.
 def test_export_is_the_source_with_the_trained_tensors_replaced(
     tmp_path: Path, dtype: ExportDtype | None, scale_format: str | None
 ) -> None:
-    trained, frozen, mtp = (
-        "model.layers.0.self_attn.q_proj.weight",
-        "model.norm.weight",
-        "model.layers.2.eh_proj.weight",
-    )
+    trained = "model.layers.0.self_attn.q_proj.weight"
+    frozen = "model.norm.weight"
+    mtp = "model.layers.2.eh_proj.weight"
     quantization = {"quant_method": "fp8", "weight_block_size": [3, 5], "scale_fmt": scale_format}
     config = PUBLISHED | {"num_nextn_predict_layers": 1, "tie_word_embeddings": True}
     (tmp_path / "config.json").write_text(json.dumps(config | {"quantization_config": quantization}))
@@ -181,7 +180,8 @@ def test_export_is_the_source_with_the_trained_tensors_replaced(
     values = ((torch.rand(8, 8) + 1) * torch.tensor([0.01] * 5 + [100.0] * 3)).half()
     description = describe_model(Model(pretrained=str(tmp_path)), 64, tmp_path, dtype)
     assert description.needs_source({trained: (8, 8)})
-    source, out = LocalWeightFiles("source", tmp_path), tmp_path / "out"
+    source = LocalWeightFiles("source", tmp_path)
+    out = tmp_path / "out"
     size_bytes = write_model(LocalFolder(out), description, as_weights({trained: values}), {}, source)
 
     exported = load_file(out / "model.safetensors")

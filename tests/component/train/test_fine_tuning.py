@@ -81,7 +81,8 @@ def test_losses_match_a_plain_loop(context: ForkServerContext, finished: tuple[J
     assert len(losses) == 3 == attempt.records("start")[0]["steps"], "1.5 epochs are steps of 32, 4 and 32 records"
     reported = ProgressReader(attempt.envs[1].progress_file).read()
     assert reported is not None and (reported.total_steps, reported.epoch_records, reported.epoch_steps) == (3, 36, 2)
-    template, dataset = get_template("llama3", markers=True), running.directory / "datasets/0"
+    template = get_template("llama3", markers=True)
+    dataset = running.directory / "datasets/0"
     assert losses == pytest.approx(
         call(context, train_with_plain_loop, running.training, template, dataset, 3, 3), abs=1e-5
     )
@@ -163,7 +164,8 @@ def name_dataset(directory: Path) -> str:
 
     (directory / "tokenizer.json").write_text("{}")
     data = JobData.__new__(JobData)
-    data._training, data._tokenizer_dir = Training.model_validate({"data": {"heldOutEvery": 5}}), directory
+    data._training = Training.model_validate({"data": {"heldOutEvery": 5}})
+    data._tokenizer_dir = directory
     return data._hash([b"content"])
 
 
@@ -225,7 +227,8 @@ def test_a_restart_needs_no_hub_and_repeats_the_omissions(context: ForkServerCon
 @pytest.mark.suite("components")
 def test_tokenizer_may_have_unused_tokens_that_the_model_lacks(context: ForkServerContext, tmp_path: Path) -> None:
     """The text-only Gemma 3 models have such a token."""
-    model, file = write_tokenizer(tmp_path / "model", TEMPLATE), tmp_path / "chat.jsonl"
+    model = write_tokenizer(tmp_path / "model", TEMPLATE)
+    file = tmp_path / "chat.jsonl"
     tokenizer = Tokenizer.from_file(str(model / "tokenizer.json"))
     tokenizer.add_special_tokens(["<image>"])
     tokenizer.save(str(model / "tokenizer.json"))
@@ -239,7 +242,8 @@ def test_tokenizer_may_have_unused_tokens_that_the_model_lacks(context: ForkServ
 def test_data_that_was_tokenized_in_advance_must_fit_the_model(
     context: ForkServerContext, tmp_path: Path, s3: S3Server
 ) -> None:
-    base, instruct = write_tokenizer(tmp_path / "base", None), write_tokenizer(tmp_path / "instruct", TEMPLATE)
+    base = write_tokenizer(tmp_path / "base", None)
+    instruct = write_tokenizer(tmp_path / "instruct", TEMPLATE)
     (tmp_path / "chat.jsonl").write_text(LINES)
     (tmp_path / "text.txt").write_text(LINES)
     tokenize([tmp_path / "chat.jsonl"], tmp_path / "chat", Options(tokenizer=instruct))

@@ -53,7 +53,8 @@ def test_write_golden_run(context: ForkServerContext, tmp_path: Path, monkeypatc
         attempt = running.start(2, restore=CheckpointId(2, 1), skips=SKIPS)
         assert attempt.wait() == (0, 0), attempt.outputs()
     shutil.rmtree(RUN_DIRECTORY)
-    config, key = parse_url(str(RUN_DIRECTORY)), build_compatibility_key(running.training)
+    config = parse_url(str(RUN_DIRECTORY))
+    key = build_compatibility_key(running.training)
     run = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key, job_uid=JOB_UID)
     assert run.claim(Owner(uid=JOB_UID, cluster="cluster-uid", namespace="team", name="golden", attempt=1), "") is None
     for rank in (0, 1):

@@ -33,8 +33,12 @@ from tests.support.workloads.injections import (
     simulate_faulty_device,
 )
 
-MICRO_BATCH, ACCUMULATION, WORLD_SIZE = 4, 2, 2
-BAD_STEP, BAD_RANK, BAD_MICRO_STEP = 3, 1, 1
+MICRO_BATCH = 4
+ACCUMULATION = 2
+WORLD_SIZE = 2
+BAD_STEP = 3
+BAD_RANK = 1
+BAD_MICRO_STEP = 1
 EPOCHS = 2.5
 
 

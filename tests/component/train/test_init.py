@@ -13,7 +13,8 @@ import pytest
 from tests.component.train.jobs import training
 from tests.support.processes.ranks import job
 
-EXPERTS, NORM_SCALE = "model.layers.1.mlp.experts.gate_up_proj", "model.norm.weight"
+EXPERTS = "model.layers.1.mlp.experts.gate_up_proj"
+NORM_SCALE = "model.norm.weight"
 FAULTS: tuple[tuple[str, Any, str], ...] = (
     (EXPERTS, lambda values: values[:1].fill_(float("nan")), "1 values not finite"),
     (EXPERTS, lambda values: values.mul_(2), "expected mean 0, standard deviation 0.02"),

@@ -131,7 +131,8 @@ def count_attention_shapes(samples: int) -> int:
 
     from ciuic_trainer.data.batch import Batch
 
-    generator, shapes = np.random.default_rng(0), set()
+    generator = np.random.default_rng(0)
+    shapes = set()
     for _ in range(200):
         ends = (1 + generator.lognormal(6.2, 0.8, (samples, 64)).astype(int)).cumsum(axis=1)
         tokens = np.array([np.where(np.isin(np.arange(1, 4098), row), END, 1) for row in ends])

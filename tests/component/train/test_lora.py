@@ -59,7 +59,8 @@ def train_with_peft(training: Training) -> tuple[list[float], int]:
     ]
     optimizer = torch.optim.AdamW(groups, betas=(0.9, 0.95))
     split = TokenSplit([LocalFiles(Path(training.data.path))], Split.TRAIN, training.get_sequence_length())
-    order, losses = build_sample_order(split.sizes, training.seed, Mixture()), []
+    order = build_sample_order(split.sizes, training.seed, Mixture())
+    losses = []
     for step in range(STEPS):
         batch = Batch.from_samples(read_batch(split, order, 4 * step, 4), flagged=False)
         logits = model(input_ids=batch.model_inputs()["input_ids"]).logits
@@ -168,7 +169,8 @@ def test_resume_with_dropout_is_exact_and_needs_the_same_weights(
     source = shutil.copytree(model, tmp_path / "model")
     fields = describe_training(source, data, lora=LORA | {"dropout": 0.2})
     with job(context, tmp_path, fields, world_size=1, memory_every=2) as running:
-        first, resumed = run(running), run(running, 2, MIDDLE)
+        first = run(running)
+        resumed = run(running, 2, MIDDLE)
         assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}
         digests = [attempt.records("checkpoint")[-1]["parameters_digest"] for attempt in (first, resumed)]
         assert digests[0] == digests[1]
@@ -199,7 +201,8 @@ def test_variant_matches_a_plain_loop_and_resumes(
 ) -> None:
     fields = describe_training(model, data, export={"path": str(tmp_path / "export")}, **VARIANTS[variant])
     with job(context, tmp_path, fields, memory_every=2, patch=partial(with_logits_limit, 8 * 1024)) as running:
-        first, resumed = run(running), run(running, 2, MIDDLE)
+        first = run(running)
+        resumed = run(running, 2, MIDDLE)
     assert "chunked loss" in first.records("start")[0]["kernels"]
     losses, trained = call(context, train_with_peft, running.training)
     assert list(first.losses().values()) == pytest.approx(losses, abs=1e-4)

@@ -18,7 +18,10 @@ from ciuic_trainer.model.build import build_model, build_transformers_config, co
 from ciuic_trainer.model.moe_balance import ExpertBalance, compute_balance_loss
 from ciuic_trainer.model.parts import find_biased_routers
 
-SAMPLES, TOKENS, EXPERTS, TOP_K = 3, 16, 8, 2
+SAMPLES = 3
+TOKENS = 16
+EXPERTS = 8
+TOP_K = 2
 
 
 def make_skewed_router(scoring_func: ScoringFunc) -> tuple[Any, torch.Tensor]:
@@ -46,7 +49,8 @@ def reference_v2_loss(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Tenso
 
 def reference_v2_loss_on_two_devices(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Tensor:
     """Add equations 26 to 31 of the DeepSeek-V2 paper, with coefficients relative to the expert-level one."""
-    scores, half = logits.softmax(dim=1), EXPERTS // 2
+    scores = logits.softmax(dim=1)
+    half = EXPERTS // 2
     max_devices = 1  # The tiny model routes each token to one of two groups.
     total = reference_v2_loss(logits, chosen)
     for device in (range(half), range(half, EXPERTS)):
@@ -157,7 +161,8 @@ def test_bias_update_counts_each_token_once(recomputed: bool) -> None:
         return chosen
 
     for applied in (True, False):
-        before, chosen = gate.e_score_correction_bias.clone(), step()
+        before = gate.e_score_correction_bias.clone()
+        chosen = step()
         assert int(chosen.sum()) == 2 * SAMPLES * TOKENS * TOP_K
         assert balance.token_counts()[name] == chosen.tolist()
         balance.update(applied=applied)
@@ -198,6 +203,7 @@ def test_padding_changes_neither_the_load_nor_the_balance_loss(scoring_func: Sco
         balance.reduce_load()
         return balance.token_counts(), loss.item() / batch.input_ids.numel()
 
-    (counts, loss), (padded_counts, padded_loss) = measure(0), measure(9)
+    (counts, loss) = measure(0)
+    (padded_counts, padded_loss) = measure(9)
     assert {sum(row) for row in counts.values()} == {5 * TOP_K}
     assert padded_counts == counts and padded_loss == pytest.approx(loss, rel=1e-5)

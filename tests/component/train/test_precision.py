@@ -16,7 +16,8 @@ from tests.component.train.patches import after_build, with_fp8
 from tests.support.processes.ranks import Attempt, call, job
 
 SHORT_RUN: dict[str, Any] = {"accumulation": {"steps": 1}, "eval": {"everySteps": 0}}
-SHORT_STEPS, LONG_STEPS = 10, 200
+SHORT_STEPS = 10
+LONG_STEPS = 200
 TOLERANCE = 0.02
 """This is the allowed relative difference between the FP8 and bf16 losses."""
 EXPERT_IMPLEMENTATIONS = ("grouped_mm", "eager")
@@ -64,14 +65,16 @@ def print_kept_weights() -> None:
     The first steps use each expert implementation. The last step disables activation checkpointing as a control.
     """
     step: Any = importlib.import_module("ciuic_trainer.step")
-    losses, steps = step.compute_loss_sum, [0]
+    losses = step.compute_loss_sum
+    steps = [0]
 
     def token_losses(engine: Any, tokens: Any) -> Any:
         import torch
         from torch.multiprocessing import reductions
 
         weak_reference: Any = reductions.StorageWeakRef
-        module, seen = engine.module, {}
+        module = engine.module
+        seen = {}
 
         def record_storage(_module: Any, _inputs: Any) -> None:
             for parameter in _module.parameters(recurse=False):

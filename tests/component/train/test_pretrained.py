@@ -50,7 +50,8 @@ class Model(LlamaForCausalLM):
 def quantize(weight: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     """Return a matrix in FP8, its scales, and the fp32 values that they represent."""
     rows, columns = BLOCK
-    values, restored = torch.empty_like(weight, dtype=torch.float8_e4m3fn), torch.empty_like(weight)
+    values = torch.empty_like(weight, dtype=torch.float8_e4m3fn)
+    restored = torch.empty_like(weight)
     scales = torch.empty(-(-weight.shape[0] // rows), -(-weight.shape[1] // columns))
     for i in range(scales.shape[0]):
         for j in range(scales.shape[1]):
@@ -136,7 +137,8 @@ def test_fp8_model_from_a_mirror_trains_resumes_and_exports(
 def act_as_pod(url: str, directory: Path) -> None:
     """Give this rank its own cache, use small files and batches, and print the files that it exports."""
     use_mirror(url, directory / f"cache-{os.environ['RANK']}")
-    patch, save = pytest.MonkeyPatch(), writer._save_files
+    patch = pytest.MonkeyPatch()
+    save = writer._save_files
     patch.setattr(writer, "MAX_FILE_BYTES", 200_000)
     patch.setattr(shared_download, "ROUND_BYTES", 100_000)
     patch.setattr(writer, "_save_files", lambda *arguments: (save(*arguments), print("SAVED", flush=True)))
@@ -158,7 +160,8 @@ def load_files(directory: Path) -> dict[str, torch.Tensor]:
 
 @pytest.mark.suite("components")
 def test_pods_share_the_download_and_the_export(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    published, exported = tmp_path / "published", tmp_path / "exported"
+    published = tmp_path / "published"
+    exported = tmp_path / "exported"
     save_like_deepseek_v3(published, tmp_path / "dequantized")
     stored = split_weights(published)
     settings = {
@@ -187,7 +190,8 @@ def test_pods_share_the_download_and_the_export(context: ForkServerContext, data
 def test_lora_on_two_pods_resumes_and_merges_a_model_from_a_hub(
     context: ForkServerContext, data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    published, exported = tmp_path / "published", tmp_path / "exported"
+    published = tmp_path / "published"
+    exported = tmp_path / "exported"
     save_like_deepseek_v3(published, tmp_path / "dequantized")
     split_weights(published)
     settings = {"steps": 2, "model": {"pretrained": "org/tiny"}, "lora": {"rank": 2}, "export": {"path": str(exported)}}
@@ -208,7 +212,8 @@ def test_lora_on_two_pods_resumes_and_merges_a_model_from_a_hub(
         monkeypatch.setenv("HF_ENDPOINT", mirror.url)
         monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "offline-cache"))
         export.main([str(tmp_path / "run"), str(tmp_path / "offline")])
-    merged, initial = load_files(exported), load_files(tmp_path / "dequantized")
+    merged = load_files(exported)
+    initial = load_files(tmp_path / "dequantized")
     torch.testing.assert_close(merged, load_files(tmp_path / "offline"), rtol=0, atol=1e-7)
     changed = {name for name, values in initial.items() if not torch.equal(values, merged[name])}
     assert changed == {name for name in initial if "proj" in name and ".experts." not in name}
@@ -230,7 +235,8 @@ def test_any_partition_of_an_fp8_matrix_is_dequantized(tmp_path: Path, start: in
     layer = torch.nn.Linear(100, 50, bias=False).requires_grad_(False)
     values, scales, expected = quantize(layer.weight)
     save_file({"weight": values, "weight_scale_inv": scales}, tmp_path / "model.safetensors")
-    files, partition = LocalWeightFiles("model", tmp_path), torch.empty(length)
+    files = LocalWeightFiles("model", tmp_path)
+    partition = torch.empty(length)
     parts = [FileTensor("weight", (50, 100))]
     read_tensors(files, list(WeightIndex(files, layer, BLOCK).plan_reads(parts, start, partition)))
     assert torch.equal(partition, expected.flatten()[start : start + length])
@@ -244,7 +250,8 @@ def test_any_partition_of_an_fp4_matrix_is_dequantized(tmp_path: Path, start: in
     packed = torch.tensor([0x21, 0x7F], dtype=torch.uint8).repeat(2, 16).view(torch.int8)
     scales = torch.tensor([[1.0, 2.0], [4.0, 0.5]])
     save_file({"w1.weight": packed, "w1.scale": scales.to(torch.float8_e8m0fnu)}, tmp_path / "model.safetensors")
-    files, partition = LocalWeightFiles("model", tmp_path), torch.empty(length)
+    files = LocalWeightFiles("model", tmp_path)
+    partition = torch.empty(length)
     reads = WeightIndex(files, None, BLOCK).plan_reads([FileTensor("w1.weight", (2, 64))], start, partition)
     read_tensors(files, list(reads))
     expected = torch.tensor([0.5, 1.0, -6.0, 6.0]).repeat(32) * scales.flatten().repeat_interleave(32)

@@ -34,6 +34,7 @@ def test_pretrained_model_starts_with_a_low_loss(context: ForkServerContext, tmp
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1)
         assert attempt.wait() == (0, 0), attempt.outputs()
-    before, after = attempt.evaluations()[0], attempt.evaluations()[2]
+    before = attempt.evaluations()[0]
+    after = attempt.evaluations()[2]
     print(f"{name}: held-out loss {before:.3f}, after two steps {after:.3f}")
     assert after < before < 4

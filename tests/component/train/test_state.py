@@ -14,7 +14,8 @@ from tests.component.train.patches import with_fp16
 from tests.component.train.state_dump import write_state
 from tests.support.processes.ranks import job
 
-RESTORED, STEPS = 6, 8
+RESTORED = 6
+STEPS = 8
 """The comparison runs one step after the restore, when missing state has had an effect and transient state exists
 again."""
 FP16 = {"enabled": True, "initial_scale_power": 22}
@@ -50,7 +51,8 @@ def test_restored_rank_equals_an_uninterrupted_rank(context: ForkServerContext, 
             applied = {record["step"]: record["applied"] for record in attempt.records("step")}
             assert applied[RESTORED + 1], "the step must update the weights"
     for rank in range(running.world_size):
-        uninterrupted, restored = read_state(tmp_path, 1, rank), read_state(tmp_path, 2, rank)
+        uninterrupted = read_state(tmp_path, 1, rank)
+        restored = read_state(tmp_path, 2, rank)
         assert {"state.step", "engine._zero.loss_scaler.cur_scale"} <= uninterrupted.keys()
         assert any(path.endswith(".exp_avg") for path in uninterrupted)
         mismatches = [

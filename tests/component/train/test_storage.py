@@ -222,7 +222,8 @@ def test_ranks_download_each_shard_once(tmp_path: Path) -> None:
 
 
 def test_only_an_awaited_shard_evicts_a_reserved_one(tmp_path: Path) -> None:
-    bucket, disk = Bucket(), ShardCache(tmp_path, 3 * SIZE_BYTES)
+    bucket = Bucket()
+    disk = ShardCache(tmp_path, 3 * SIZE_BYTES)
     with pytest.raises(CacheFullError):
         prefetch(disk, bucket.shards)
     assert bucket.list_cached(disk) == [0, 1, 2]
@@ -232,7 +233,8 @@ def test_only_an_awaited_shard_evicts_a_reserved_one(tmp_path: Path) -> None:
 
 
 def test_least_recently_used_shard_is_evicted_first(tmp_path: Path) -> None:
-    bucket, disk = Bucket(), ShardCache(tmp_path, 3 * SIZE_BYTES)
+    bucket = Bucket()
+    disk = ShardCache(tmp_path, 3 * SIZE_BYTES)
     prefetch(disk, bucket.shards[:3])
     for number, used_at in enumerate((3, 1, 2)):
         os.utime(disk.get_path(bucket.shards[number]), (used_at, used_at))
@@ -241,7 +243,8 @@ def test_least_recently_used_shard_is_evicted_first(tmp_path: Path) -> None:
 
 
 def test_running_download_counts_toward_the_limit(tmp_path: Path) -> None:
-    bucket, disk = Bucket(), ShardCache(tmp_path, SIZE_BYTES)
+    bucket = Bucket()
+    disk = ShardCache(tmp_path, SIZE_BYTES)
 
     def download() -> Iterator[bytes]:
         with pytest.raises(CacheFullError):
@@ -253,7 +256,8 @@ def test_running_download_counts_toward_the_limit(tmp_path: Path) -> None:
 
 def test_nearly_full_disk_holds_only_the_awaited_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache, "MIN_FREE_FRACTION", 1.0)
-    bucket, disk = Bucket(), ShardCache(tmp_path)
+    bucket = Bucket()
+    disk = ShardCache(tmp_path)
     assert [read(disk, shard) for shard in bucket.shards[:2]] == CONTENTS[:2]
     with pytest.raises(CacheFullError):
         prefetch(disk, bucket.shards)
@@ -261,7 +265,8 @@ def test_nearly_full_disk_holds_only_the_awaited_shard(tmp_path: Path, monkeypat
 
 
 def test_corrupt_copies_are_downloaded_again(tmp_path: Path) -> None:
-    bucket, disk = Bucket(), ShardCache(tmp_path)
+    bucket = Bucket()
+    disk = ShardCache(tmp_path)
     disk.get_path(bucket.shards[0]).write_bytes(b"x" * SIZE_BYTES)
     responses = [CONTENTS[0], b"damaged in transit"]
     assert read(disk, bucket.make_shard(0, lambda: iter([responses.pop()]))) == CONTENTS[0]
@@ -286,7 +291,8 @@ def download_forever(directory: Path) -> None:
 
 
 def test_killed_rank_does_not_block_later_downloads(tmp_path: Path) -> None:
-    bucket, disk = Bucket(), ShardCache(tmp_path)
+    bucket = Bucket()
+    disk = ShardCache(tmp_path)
     writer = multiprocessing.get_context("fork").Process(target=download_forever, args=(tmp_path,))
     writer.start()
     until((tmp_path / "writing").exists)

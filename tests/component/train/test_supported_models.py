@@ -27,7 +27,8 @@ PAGE = Path(__file__).parents[3] / "docs/trainer/supported-models.md"
 
 def check_row(name: str, *cells: str) -> None:
     """Compare a model's row with the page, or replace the row."""
-    row, page = f"| {' | '.join((name, *cells))} |", PAGE.read_text()
+    row = f"| {' | '.join((name, *cells))} |"
+    page = PAGE.read_text()
     (current,) = re.findall(rf"^\| {re.escape(name)} \|.*$", page, re.MULTILINE)
     if os.environ.get("GOLDEN") == "write":
         PAGE.write_text(page.replace(current, row))
@@ -76,7 +77,8 @@ def list_unchanged_parts(source: Path, export: Path) -> list[str]:
     stored, exported = (load_file(path / "model.safetensors") for path in (source, export))
     assert exported.keys() == {name for name in stored if not name.endswith((".scale", "_scale_inv"))}
     assert all(torch.equal(values, exported[name]) for name, values in stored.items() if "enorm" in name), "MTP"
-    before, after = load_reference(source), load_reference(export).state_dict()
+    before = load_reference(source)
+    after = load_reference(export).state_dict()
     tokens = torch.randint(264, (1, 160))
     before(input_ids=tokens, labels=tokens, use_cache=False).loss.backward()
     tensors = before.state_dict(keep_vars=True)
@@ -117,7 +119,9 @@ def build_training(directory: Path) -> dict[str, Any]:
 @pytest.mark.parametrize("name", SUPPORTED)
 def test_model_trains_resumes_and_exports(context: ForkServerContext, tmp_path: Path, name: str) -> None:
     config = SUPPORTED[name]
-    source, reference, has_experts = tmp_path / "model", tmp_path / "reference.pt", "moe_intermediate_size" in config
+    source = tmp_path / "model"
+    reference = tmp_path / "reference.pt"
+    has_experts = "moe_intermediate_size" in config
     call(context, write_model, source, config)
     call(context, save_reference, source, reference)
     ranks = 2 if has_experts else 1
@@ -175,7 +179,8 @@ def count_adapter_parameters(config: dict[str, Any]) -> tuple[int, list[str]]:
     from ciuic_api.training.spec import Lora, Training
     from ciuic_trainer.model.trainable import plan_trainable_parameters, select_adapted_layers
 
-    model, lora = build_model(config), Lora(rank=1, target_modules=("q_b_proj",))
+    model = build_model(config)
+    lora = Lora(rank=1, target_modules=("q_b_proj",))
     return plan_trainable_parameters(model, Training.model_construct(lora=lora)), select_adapted_layers(model, lora)
 
 
@@ -203,7 +208,8 @@ def compare_formats(source: Path, export: Path) -> None:
 def test_export_keeps_the_names_and_formats_of_v4(context: ForkServerContext, tmp_path: Path, lora: object) -> None:
     call(context, write_model, tmp_path / "model", SUPPORTED["DeepSeek-V4"])
     fields = build_training(tmp_path) | {"steps": 1, "lora": lora, "precision": "fp32"}
-    fields["learningRate"]["peak"], fields["export"]["dtype"] = 1e-7, "fp8"
+    fields["learningRate"]["peak"] = 1e-7
+    fields["export"]["dtype"] = "fp8"
     with job(context, tmp_path / "job", fields, world_size=1) as running:
         attempt = running.start(1)
         assert attempt.wait() == (0,), attempt.outputs()

@@ -48,7 +48,8 @@ def clean(
 
 
 def test_loss_decreases(clean: tuple[Job, Attempt]) -> None:
-    losses, evaluations = clean[1].losses(), clean[1].evaluations()
+    losses = clean[1].losses()
+    evaluations = clean[1].evaluations()
     assert losses[1] == pytest.approx(math.log(1024), abs=0.1), "the initial predictions are uniform"
     assert losses[1] - losses[FULL_STEPS] >= 1.0
     assert evaluations[0] - evaluations[FULL_STEPS] >= 1.0, "the held-out loss decreases too"
@@ -64,12 +65,14 @@ def test_all_ranks_log_every_step_once(clean: tuple[Job, Attempt]) -> None:
 
 
 def test_learning_rate_is_the_schedule_times_all_factors(clean: tuple[Job, Attempt]) -> None:
-    plan, layers = clean[0].training.learning_rate, 3
+    plan = clean[0].training.learning_rate
+    layers = 3
     warmups = [compute_warmup_steps(plan, group, layers) for group in group_layers(plan, layers)]
     reductions = {record["step"]: record["factor"] for record in clean[1].records("lr-reduced")}
     plateau_factor = 1.0
     for record in clean[1].records("step"):
-        step, by_accumulation = record["step"], math.sqrt(record["micro_steps"] / 2)
+        step = record["step"]
+        by_accumulation = math.sqrt(record["micro_steps"] / 2)
         planned = [compute_learning_rate(plan, step, FULL_STEPS, warmup) for warmup in warmups]
         expected = [rate * by_accumulation * plateau_factor for rate in (min(planned), max(planned))]
         assert [record["learning_rate_lowest"], record["learning_rate"]] == pytest.approx(expected), step
@@ -86,7 +89,8 @@ def test_step_time_and_memory_are_logged(clean: tuple[Job, Attempt]) -> None:
 
 
 def test_expert_load_is_logged_periodically(clean: tuple[Job, Attempt]) -> None:
-    records, first = clean[1].records("experts"), clean[1].records("step")[0]
+    records = clean[1].records("experts")
+    first = clean[1].records("step")[0]
     assert [(record["step"], record["router"]) for record in records] == [
         (1, f"model.layers.{layer}.mlp.gate") for layer in (1, 2)
     ]
@@ -98,7 +102,8 @@ def test_expert_load_is_logged_periodically(clean: tuple[Job, Attempt]) -> None:
 
 
 def test_tracker_files_are_written(clean: tuple[Job, Attempt]) -> None:
-    logs, attempt = clean[0].directory / "logs", clean[1]
+    logs = clean[0].directory / "logs"
+    attempt = clean[1]
     for rank in range(WORLD_SIZE):
         name = f"rank-{rank:05d}.jsonl"
         assert (logs / name).read_text() == (attempt.directory / name).read_text()
@@ -186,7 +191,8 @@ def lr_factor_without_plateau() -> float:
     from ciuic_trainer.optim.reduce_on_plateau import PlateauState
     from ciuic_trainer.trainer import apply_spec_changes, compute_lr_factor
 
-    state, changed = TrainState(step=9, reduce_on_plateau=PlateauState(factor=0.5)), Training(steps=99)
+    state = TrainState(step=9, reduce_on_plateau=PlateauState(factor=0.5))
+    changed = Training(steps=99)
     apply_spec_changes(state, changed, skips=(), samples_per_step=8, held_out_samples=4)
     return compute_lr_factor(state, changed, changed.get_micro_steps())
 
@@ -197,7 +203,8 @@ def collect_best_losses() -> list[float | None]:
     from ciuic_trainer.trainer import apply_spec_changes
 
     best = CheckpointId(60, 1)
-    state, results = TrainState(eval_samples=4, best_eval_loss=5.5, best_checkpoint_loss=5.5, best_checkpoint=best), []
+    state = TrainState(eval_samples=4, best_eval_loss=5.5, best_checkpoint_loss=5.5, best_checkpoint=best)
+    results = []
     for samples in (4, 4, 8):
         apply_spec_changes(state, Training(steps=99), skips=(), samples_per_step=8, held_out_samples=samples)
         assert state.best_checkpoint == best

@@ -32,10 +32,8 @@ def test_parameters_are_counted_as_transformers_builds_them(preset: Preset, bill
 
 def test_deepseek_v3_matches_the_published_config() -> None:
     """The defaults in transformers equal the published config.json."""
-    actual, published = (
-        build_transformers_config(Model(preset=Preset.DEEPSEEK_V3), 4096).to_dict(),
-        DeepseekV3Config().to_dict(),
-    )
+    actual = build_transformers_config(Model(preset=Preset.DEEPSEEK_V3), 4096).to_dict()
+    published = DeepseekV3Config().to_dict()
     differing = {name for name in actual if actual[name] != published.get(name)}
     assert differing <= {"use_cache", "num_nextn_predict_layers", "initializer_range"}, differing
     assert actual["initializer_range"] == 0.006, "the preset uses the paper's initialization"
@@ -43,7 +41,8 @@ def test_deepseek_v3_matches_the_published_config() -> None:
 
 @pytest.mark.parametrize("fields", [{"scoringFunc": "sigmoid"}, {"scoringFunc": "softmax"}, LIKE_V2_LITE])
 def test_flops_match_the_pytorch_counter(fields: dict[str, object]) -> None:
-    samples, length = 2, 96
+    samples = 2
+    length = 96
     model = Model.model_validate(fields)
     config = build_transformers_config(model, length)
     config._attn_implementation = config._experts_implementation = "eager"  # The counter sees all eager matmuls.

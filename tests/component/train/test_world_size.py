@@ -72,7 +72,9 @@ def test_from_two_ranks_to_one_and_three_and_back(run: Run) -> None:
 def test_shrunk_job_computes_the_same_losses(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     """One rank has no sample in the last micro-step, in training and in evaluation."""
     settings = training(data, 1) | {"steps": 4, "microBatchSize": 1, "eval": {"everySteps": 4, "batches": 1}}
-    full, shrunk, attempts = 3, 2, []
+    full = 3
+    shrunk = 2
+    attempts = []
     for size in (full, shrunk):
         with job(context, tmp_path / str(size), settings, world_size=size) as running:
             attempts.append(running.start(1, elastic_world_sizes=(shrunk, full)))

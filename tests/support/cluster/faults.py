@@ -32,7 +32,8 @@ def frozen(component: str) -> Iterator[None]:
 @contextmanager
 def throttled(component: str) -> Iterator[None]:
     """Throttle a cluster component so that it runs 5% of the time."""
-    pid, finished = get_component_pid(component), threading.Event()
+    pid = get_component_pid(component)
+    finished = threading.Event()
 
     def pause() -> None:
         while not finished.wait(SLICE_SECONDS):

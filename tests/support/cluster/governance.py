@@ -26,7 +26,8 @@ LIMITS = {
     "defaultRequest": {"cpu": "50m", "memory": "128Mi"},
     "default": {"cpu": "2", "memory": "4Gi"},
 }
-POD_CPUS, POD_GIBIBYTES = 3, 5
+POD_CPUS = 3
+POD_GIBIBYTES = 5
 """The quota's share for one pod: the default limits, the memory tier and the sidecar."""
 
 
@@ -69,7 +70,8 @@ class GovernedNamespace:
                 volumes.append(volume)
                 continue
             name = f"{self.name}-{volume['name']}"
-            size, common = {"storage": "1Gi"}, {"accessModes": ["ReadWriteMany"], "storageClassName": ""}
+            size = {"storage": "1Gi"}
+            common = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}
             claim = common | {"volumeName": name, "resources": {"requests": size}}
             self.apply(
                 _build_object("PersistentVolume", name, common | {"capacity": size, "hostPath": volume["hostPath"]}),

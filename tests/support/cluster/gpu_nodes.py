@@ -18,7 +18,8 @@ NODES = (FIRST_NODE, *OTHER_NODES)
 MOUNT = "/simulator"
 OUTPUT_DIRECTORY = "/tmp/output"
 """The pods of a governed namespace do not run as root, so they cannot create a directory in `/`."""
-DEVICE_FAULT_FILE, NETWORK_FAULT_FILE = "dev/gpu-fault", "dev/network-fault"
+DEVICE_FAULT_FILE = "dev/gpu-fault"
+NETWORK_FAULT_FILE = "dev/network-fault"
 """Each container has its own /dev, so these end with it, like its access to the real devices."""
 RESOURCE_PATHS = ("/status/capacity/nvidia.com~1gpu", "/status/allocatable/nvidia.com~1gpu")
 
@@ -119,7 +120,8 @@ def repair_nodes() -> None:
 
 def interrupt_network(job: jobs.TrainingJob, slot: int) -> None:
     """Make NCCL report a network error in one pod until its rank has exited."""
-    ranks, path = job.ranks(slot), _get_container_path(job, slot, NETWORK_FAULT_FILE)
+    ranks = job.ranks(slot)
+    path = _get_container_path(job, slot, NETWORK_FAULT_FILE)
     pids = set(ranks.pids())
     path.touch()
     jobs.wait_until("the rank exits", lambda: not pids & set(ranks.pids()), job.describe)

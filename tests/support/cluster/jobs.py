@@ -22,7 +22,8 @@ CACHE = cache_directory()
 
 S3_ENDPOINT = "http://10.88.0.1:7070"
 S3_BUCKET = "ckpt"
-S3_KEY, S3_SECRET = "deepseek", "deepseek-secret"
+S3_KEY = "deepseek"
+S3_SECRET = "deepseek-secret"
 SECRET = {
     "apiVersion": "v1",
     "kind": "Secret",

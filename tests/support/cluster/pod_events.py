@@ -43,7 +43,8 @@ def record_pod_transitions(namespace: str) -> Iterator[PodTransitions]:
 
 def _record_event(transitions: PodTransitions, event: dict[str, Any], now: float) -> None:
     # A promoted spare keeps its name, but gets other labels.
-    name, state = event["object"]["metadata"]["name"], _state(event)
+    name = event["object"]["metadata"]["name"]
+    state = _state(event)
     history = transitions.setdefault("-".join(name.split("-")[-2:]), [])
     if state and (not history or history[-1][0] != state):
         history.append((state, now))

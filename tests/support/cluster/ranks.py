@@ -18,7 +18,8 @@ from tools.localcluster import cgroups
 from tools.processes.waiting import GUARD_SECONDS, until
 
 TICK_SECONDS = 0.005
-SLOW_TICK_SECONDS, NEAR_STEPS = 0.1, 4
+SLOW_TICK_SECONDS = 0.1
+NEAR_STEPS = 4
 """A poll takes milliseconds, so ranks are polled slowly until they are this close to the awaited step."""
 WORK_DIR = "/tmp/ciuic"
 """The agent and its ranks exchange files in this directory."""

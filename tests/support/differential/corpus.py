@@ -297,7 +297,9 @@ def list_stack_programs() -> list[Program]:
             has_framework = program.name.startswith(("trainer_", "accelerate_", "lightning_"))
             if not has_framework or program.name in NEEDS_NEWER_LIBRARIES[stack]:
                 continue
-            name, script, warning = f"{program.name}_{stack}", program.script or f"{program.name}.py", program.warning
+            name = f"{program.name}_{stack}"
+            script = program.script or f"{program.name}.py"
+            warning = program.warning
             if stack == "torch21" and program.name in LOSES_ORDER_ON_TORCH21:
                 warning = "only in the first epoch"
             programs.append(replace(program, name=name, script=script, warning=warning, stack=stack, suite="stacks"))

@@ -148,7 +148,8 @@ def _find_faulty_pod(run: Run, job: LiveJob) -> str:
 
 async def _pause_agent(run: Run, job: LiveJob, pods: Pods) -> None:
     """Pause an agent for longer than its peers wait for a lost pod, but not until the operator replaces it."""
-    name, step = _find_faulty_pod(run, job), run.program.stored_step
+    name = _find_faulty_pod(run, job)
+    step = run.program.stored_step
     await eventually("the save is near", lambda: run.count_work() >= step - 2, pause=0.05)
     pods.agents[name].pause()
     try:
@@ -160,7 +161,8 @@ async def _pause_agent(run: Run, job: LiveJob, pods: Pods) -> None:
 async def _remove_pod(run: Run, job: LiveJob, pods: Pods) -> None:
     """Remove a pod while rank 0 waits at the point of the fault."""
     await eventually("the program reaches the fault", (run.directory / "killed").exists, pause=0.2)
-    name, step = _find_faulty_pod(run, job), run.program.stored_step
+    name = _find_faulty_pod(run, job)
+    step = run.program.stored_step
     if run.fault is Fault.EVICTED_POD:
         pods.has_capacity = False  # The successor is created early, as a spare, and would empty the disk.
         job.api.write("DELETE", f"/api/v1/namespaces/{job.namespace}/pods/{name}", {})

@@ -47,7 +47,8 @@ class FakeAgent:
                 await self.task
 
     def lose_rank(self, exit_code: int = -9) -> None:
-        self.state, self.exit_code = AgentState.EXITED, exit_code
+        self.state = AgentState.EXITED
+        self.exit_code = exit_code
         self.failure = AgentFailure(reason="RankExit", message="killed", rank=self.slot, exit_code=exit_code)
 
     def report(self) -> Report:
@@ -73,12 +74,14 @@ class FakeAgent:
             self.directives.append(directive)
         self.slot = directive.slot
         if directive.attempt > self.attempt:
-            self.attempt, self.state = directive.attempt, AgentState.QUIESCED
+            self.attempt = directive.attempt
+            self.state = AgentState.QUIESCED
             self.exit_code = self.failure = None
         if directive.attempt == self.attempt and directive.run and self.state is AgentState.QUIESCED:
             self.state = AgentState.RUNNING
         if directive.attempt == self.attempt and directive.stop and self.state is AgentState.RUNNING:
-            self.state, self.exit_code = AgentState.EXITED, messages.STOPPED_EXIT_CODE
+            self.state = AgentState.EXITED
+            self.exit_code = messages.STOPPED_EXIT_CODE
 
     async def _run(self) -> None:
         headers = {

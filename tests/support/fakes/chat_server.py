@@ -47,7 +47,8 @@ class ChatServer:
     _hanging: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
-        at, raw = time.monotonic(), await request.read()
+        at = time.monotonic()
+        raw = await request.read()
         self.requests.append(ReceivedRequest(request.path, dict(request.query), dict(request.headers), raw, at))
         reply = self.replies.pop(0) if self.replies else Reply()
         if reply.hangs:

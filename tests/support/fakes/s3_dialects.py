@@ -73,7 +73,9 @@ class _Handler(BaseHTTPRequestHandler):
         return 206, objects[key][first : last + 1]
 
     def _put(self, bucket: str, key: str, body: bytes) -> tuple[int, bytes]:
-        dialect, objects, expected_etag = DIALECTS[bucket], self.server.buckets[bucket], self.headers["If-Match"]
+        dialect = DIALECTS[bucket]
+        objects = self.server.buckets[bucket]
+        expected_etag = self.headers["If-Match"]
         if dialect.conditional_status and (expected_etag or "If-None-Match" in self.headers):
             return _build_error(dialect.conditional_status, "NotImplemented")
         if bucket == "bare-etag" and expected_etag not in (None, _compute_etag(objects.get(key, b""))):

@@ -30,7 +30,8 @@ MARKUP = "<img src=x onerror=window.attacked=1><script>window.attacked=1</script
 POD_SECRET = "a-token-in-the-pod-template"
 IMAGE = "registry.example.com/research/train:2.9"
 DAY = 86400
-SUSPECT, STRAGGLER = 517, 803
+SUSPECT = 517
+STRAGGLER = 803
 STAGES = {
     "detect": 94_000,
     "decide": 3100,
@@ -82,7 +83,8 @@ class SampleCluster(Cluster):
         self.objects[f"{JOBS}/namespaces/research/deepseekjobs/sweep-1e-4"]["spec"]["checkpoint"] = checkpoint
         start = self.now - DAY
         for run, state in (("research/sweep-1e-3", "Complete"), ("chosen", None), ("research/sweep-1e-4", None)):
-            archive, name = RunArchive(store, f"runs/{run}"), run.rpartition("/")[2]
+            archive = RunArchive(store, f"runs/{run}")
+            name = run.rpartition("/")[2]
             summary = RunSummary(namespace="research", name=name, uid=name, created=start, updated=start + 3000)
             command = ("torchrun", "sft.py", "--lr", "1e-3", "--hf-token", POD_SECRET)
             facts = {"command": command, "image": IMAGE, "owner": "li", "ranks_per_node": 8, "accelerator": "nvidia"}
@@ -269,11 +271,15 @@ def attach_store(cluster: SampleCluster, directory: Path, monkeypatch: pytest.Mo
 
 
 def _build_history(start: float, end: float, steps: int, failure_times: list[float]) -> r.History:
-    noise, count = random.Random(0).gauss, 1500
-    samples, gpus = [], []
+    noise = random.Random(0).gauss
+    count = 1500
+    samples = []
+    gpus = []
     for index in range(1, count + 1):
-        at, step = start + (end - start) * index / count, steps * index // count
-        attempt, spike = 1 + sum(at > failure for failure in failure_times), 2.5 * (index == 600)
+        at = start + (end - start) * index / count
+        step = steps * index // count
+        attempt = 1 + sum(at > failure for failure in failure_times)
+        spike = 2.5 * (index == 600)
         rate = 4.2e-4 * min(step / 2000, 0.55 + 0.45 * math.cos(math.pi * step / 100_000))
         speed = 1.32e6 * (1 if index > 0.97 * count else 1.5) * noise(1, 0.008)
         values: dict[str, Any] = {
@@ -299,7 +305,8 @@ def _build_history(start: float, end: float, steps: int, failure_times: list[flo
 
 
 def _build_sweep(start: float, rate: float) -> r.History:
-    noise, samples = random.Random(rate).gauss, []
+    noise = random.Random(rate).gauss
+    samples = []
     for index, step in enumerate(range(7 + round(rate * 1e4), 3000, 7)):
         loss = (0.02 + 3 / (1 + 30 * rate * step) ** 1.2) * noise(1, 0.12)
         values = {"accuracy": 1 / (1 + loss)} if index % 10 == 0 else {}

@@ -53,8 +53,11 @@ def serve_ceph(directory: Path, bucket: str) -> Iterator[str]:
     """Run the cluster with one empty bucket and yield its endpoint."""
     packages.ensure(Layout.from_environment(), PACKAGES)
     monitor_port, gateway_port = free_ports(2)
-    cluster, osd = str(uuid.uuid4()), str(uuid.uuid4())
-    settings, monitors, log = directory / "ceph.conf", str(directory / "monmap"), directory / "daemons.log"
+    cluster = str(uuid.uuid4())
+    osd = str(uuid.uuid4())
+    settings = directory / "ceph.conf"
+    monitors = str(directory / "monmap")
+    log = directory / "daemons.log"
     settings.write_text(
         SETTINGS.format(cluster=cluster, directory=directory, monitor_port=monitor_port, gateway_port=gateway_port)
     )

@@ -61,7 +61,8 @@ def call_api(url: str, path: str, parameters: dict[str, Any]) -> Any:
 def _run_server(command: Sequence[str], configuration: dict[str, Any], file: Path) -> Iterator[str]:
     (port,) = free_ports(1)
     file.write_text(yaml.safe_dump(configuration))
-    url, log_file = f"http://127.0.0.1:{port}", file.with_suffix(".log")
+    url = f"http://127.0.0.1:{port}"
+    log_file = file.with_suffix(".log")
     with log_file.open("w") as log:
         arguments = [*command, f"--config.file={file}", f"--web.listen-address=127.0.0.1:{port}"]
         process = subprocess.Popen(arguments, stdout=log, stderr=subprocess.STDOUT)

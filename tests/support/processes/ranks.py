@@ -110,10 +110,12 @@ class Attempt:
 
     def _wait(self, is_done: Callable[[Progresses], bool]) -> None:
         readers = [ProgressReader(env.progress_file) for env in self.envs]
-        ranks, moved_at = None, time.monotonic()
+        ranks = None
+        moved_at = time.monotonic()
         while not is_done(seen := [reader.read() for reader in readers]):
             if seen != ranks:
-                ranks, moved_at = seen, time.monotonic()
+                ranks = seen
+                moved_at = time.monotonic()
             assert time.monotonic() < moved_at + STALL_TIMEOUT_SECONDS, f"No rank is making progress.\n{self.outputs()}"
             time.sleep(POLL_SECONDS)
 
@@ -159,7 +161,8 @@ class Job:
         configuration = directory / "training.json"
         configuration.write_text(json.dumps(self.training.to_json()))
         (port,) = free_ports(1)
-        envs, processes = [], []
+        envs = []
+        processes = []
         for rank in range(self.world_size):
             record = directory / f"progress-{rank}"
             progress.create(record)

@@ -19,7 +19,9 @@ from tools.processes.waiting import until
 KUEUE_MODULE = "sigs.k8s.io/kueue"
 KUEUE = go_build.Target("kueue", "0.17.0", (f"{KUEUE_MODULE}/cmd/kueue",))
 KUEUE_API = "kueue.x-k8s.io/v1beta2"
-KUEUE_NAMESPACE, KUEUE_SERVICE, KUEUE_SECRET = "kueue-system", "kueue-webhook-service", "kueue-webhook-server-cert"
+KUEUE_NAMESPACE = "kueue-system"
+KUEUE_SERVICE = "kueue-webhook-service"
+KUEUE_SECRET = "kueue-webhook-server-cert"
 KUEUE_WEBHOOKS = ("clusterqueue.kb.io", "pod.kb.io", "resourceflavor.kb.io", "workload.kb.io")
 KUEUE_CONVERSIONS = ("clusterqueues", "cohorts", "localqueues", "multikueueclusters", "workloads")
 VOLCANO_MODULE = "volcano.sh/volcano"

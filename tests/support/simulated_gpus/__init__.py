@@ -14,7 +14,8 @@ from tools.python_environment import cache_directory
 SOURCE = Path(__file__).with_name("simgpu.cpp")
 SITE_DIR = Path(__file__).with_name("site-packages")
 """With this name, the startup hook does not take the simulator for the program's own code."""
-A100, H800 = 80, 90
+A100 = 80
+H800 = 90
 """Compute capabilities."""
 
 

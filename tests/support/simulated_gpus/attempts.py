@@ -66,7 +66,9 @@ def run_attempt(
     `remote_files` maps each file that is only in the store to its content.
     """
     directory.mkdir()
-    hooked, attempt, remote_files = HookedAttempt(directory), Attempt(), remote_files or {}
+    hooked = HookedAttempt(directory)
+    attempt = Attempt()
+    remote_files = remote_files or {}
     briefing = Briefing("uid", (restored,) if restored else (), tuple(map(str, remote_files)), digests=tuple(digests))
     if automatic_directory is not None:
         briefing = replace(briefing, automatic_directory=str(automatic_directory))
@@ -84,9 +86,11 @@ def run_attempt(
         "LOCAL_WORLD_SIZE": "2",
     }
     with ExitStack() as stack:
-        log, ranks = stack.enter_context((directory / "output").open("a")), []
+        log = stack.enter_context((directory / "output").open("a"))
+        ranks = []
         for rank in "01":
-            command, own = [str(program.python), *program.arguments, *arguments], {"RANK": rank, "LOCAL_RANK": rank}
+            command = [str(program.python), *program.arguments, *arguments]
+            own = {"RANK": rank, "LOCAL_RANK": rank}
             ranks.append(subprocess.Popen(command, cwd=directory, env=environment | own, stdout=log, stderr=log))
             stack.callback(stack.enter_context(ranks[-1]).kill)
         while None in (codes := [rank.poll() for rank in ranks]) and not any(codes):
@@ -94,7 +98,8 @@ def run_attempt(
             _serve_ranges(directory, attempt, remote_files)
             time.sleep(0.02)
     _acknowledge(directory, attempt)
-    attempt.output, attempt.progress = (directory / "output").read_text(), [item.read() for item in hooked.readers]
+    attempt.output = (directory / "output").read_text()
+    attempt.progress = [item.read() for item in hooked.readers]
     assert codes == [0, 0], attempt.output[-8000:]
     assert [line for line in attempt.output.splitlines() if any(problem in line for problem in PROBLEMS)] == []
     return attempt

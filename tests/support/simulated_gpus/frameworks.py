@@ -47,7 +47,8 @@ def install_megatron() -> Path:
     The wheels are for Python 3.12, but they run on the project's Python once their one necessary extension is rebuilt.
     That saves a second copy of PyTorch.
     """
-    layout, lock_file = Layout.from_environment(), REQUIREMENTS / "third-party/megatron.txt"
+    layout = Layout.from_environment()
+    lock_file = REQUIREMENTS / "third-party/megatron.txt"
     target = cache_directory() / f"megatron-{hashlib.sha256(lock_file.read_bytes()).hexdigest()[:12]}"
     datasets = target / "megatron/core/datasets"
     with locking.exclusive(layout, "megatron.lock"):
@@ -110,10 +111,12 @@ def _write_text_assets(directory: Path) -> None:
     """Write the tokenizer and the documents that the debug recipe reads. The wheel does not have them."""
     from tokenizers import Tokenizer, models, pre_tokenizers
 
-    tokenizer_dir, data_dir = directory / "tests/assets/tokenizer", directory / "tests/assets/c4_test"
+    tokenizer_dir = directory / "tests/assets/tokenizer"
+    data_dir = directory / "tests/assets/c4_test"
     tokenizer_dir.mkdir(parents=True, exist_ok=True)
     data_dir.mkdir(exist_ok=True)
-    special, words = ["<s>", "</s>"], [f"w{number}" for number in range(200)]
+    special = ["<s>", "</s>"]
+    words = [f"w{number}" for number in range(200)]
     tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(special + words)}, words[0]))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     tokenizer.add_special_tokens(special)

@@ -18,7 +18,9 @@ from ciuic.ipc.attempt_directory import ATTEMPT_DIR, read_instruction
 from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.ipc.save_requests import Orders
 
-control, root, rank = Path(sys.argv[1]), Path(os.environ["CIUIC_CHECKPOINT_DIR"]), int(os.environ["RANK"])
+control = Path(sys.argv[1])
+root = Path(os.environ["CIUIC_CHECKPOINT_DIR"])
+rank = int(os.environ["RANK"])
 OWN_SAVE_STEP = 4
 LATE_SAVE_STEP = 20
 """The script saves this step after the automatic save of it, as a trainer does at the end of an epoch."""
@@ -42,7 +44,8 @@ def save() -> None:
 if (control / "read").exists() and os.environ["CIUIC_RESUME_FROM"]:
     assert Path(os.environ["CIUIC_RESUME_FROM"], f"large_{rank}.bin").read_bytes() == LARGE_CONTENT
 # The path of the directory is part of a stage's identity, and only in these tests does a spare have another one.
-origin, own_save = checkpoints.begin_stage("Test", None), os.environ["CIUIC_RESUME_FROM"] or None
+origin = checkpoints.begin_stage("Test", None)
+own_save = os.environ["CIUIC_RESUME_FROM"] or None
 if origin is not None:
     (step,) = {int(Path(origin, f"rank_{other}.bin").read_text()) for other in range(int(os.environ["WORLD_SIZE"]))}
     checkpoints.report_load(origin)

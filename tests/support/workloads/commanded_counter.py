@@ -10,7 +10,8 @@ from ciuic.system.cgroup_memory import read_memory_stats
 COMMANDS = Path("/dev/shm")
 SAVE_EVERY_STEPS = 20
 
-rank, step = int(os.environ["RANK"]), 0
+rank = int(os.environ["RANK"])
+step = 0
 if restored := os.environ["CIUIC_RESUME_FROM"]:
     step = int(Path(restored, "state").read_text())
     progress.restored(step)

@@ -83,12 +83,14 @@ def main(*holds: int) -> int:
     env = RankEnv.from_environ(os.environ)
     assert env.training_file is not None
     steps = json.loads(env.training_file.read_text())["steps"]
-    progress, group = ProgressWriter(env.progress_file, env.attempt), Group(env)
+    progress = ProgressWriter(env.progress_file, env.attempt)
+    group = Group(env)
     tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size)
     completed = total = 0
     if env.restore is not None:
         progress.enter(Phase.RESTORE)
-        completed, total = env.restore.step, load(env, tier, env.restore)
+        completed = env.restore.step
+        total = load(env, tier, env.restore)
         progress.restored(completed)
     tier.prepare(SHARD_BYTES, env.local_world_size)
     progress.enter(Phase.STEP)

@@ -9,7 +9,8 @@ import torch
 import torch.distributed as dist
 
 SAVE_STEPS = 10
-steps, output = int(sys.argv[1]), Path(sys.argv[2])
+steps = int(sys.argv[1])
+output = Path(sys.argv[2])
 
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl")

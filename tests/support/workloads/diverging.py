@@ -12,7 +12,9 @@ from typing import Any
 
 import torch
 
-LOOP, BASE, STEPS = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3])
+LOOP = sys.argv[1]
+BASE = Path(sys.argv[2])
+STEPS = int(sys.argv[3])
 BAD_INDEX = -1 if (BASE / "corrected").exists() else 50
 ROWS = [{"x": torch.ones(4), "labels": float("nan") if index == BAD_INDEX else 1.0} for index in range(10_000)]
 
@@ -51,7 +53,8 @@ def run_trainer() -> None:
 
 
 def run_plain_loop() -> None:
-    model, first_step = Model(), 0
+    model = Model()
+    first_step = 0
     optimizer = torch.optim.AdamW(model.parameters())
     if path := os.environ["CIUIC_RESUME_FROM"]:
         first_step, weights, state = torch.load(path)

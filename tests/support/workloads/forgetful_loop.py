@@ -12,7 +12,8 @@ from pathlib import Path
 import torch
 
 torch.distributed.init_process_group("gloo")
-rank, attempt = torch.distributed.get_rank(), int(os.environ["CIUIC_ATTEMPT"])
+rank = torch.distributed.get_rank()
+attempt = int(os.environ["CIUIC_ATTEMPT"])
 file = Path(os.environ["CIUIC_CHECKPOINT_DIR"], "state", f"rank{rank}.pt")
 model = torch.nn.Linear(4, 4)
 optimizer = torch.optim.Adam(model.parameters())

@@ -13,7 +13,8 @@ from typing import Any
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
-STEPS, SLEEP_SECONDS = int(sys.argv[1]), float(sys.argv[2])
+STEPS = int(sys.argv[1])
+SLEEP_SECONDS = float(sys.argv[2])
 OUTPUT = sys.argv[3] if len(sys.argv) > 3 else "/tmp/output"
 
 

@@ -23,7 +23,8 @@ def poison_sample(directory: Path, sample: int, exclusion_limit: int | None = No
     """
     if exclusion_limit is not None:
         monitor: Any = importlib.import_module("ciuic_trainer.anomaly_monitor")
-        monitor.MAX_EXCLUDED_SAMPLES, monitor.BAD_MICRO_BATCHES = exclusion_limit, 0
+        monitor.MAX_EXCLUDED_SAMPLES = exclusion_limit
+        monitor.BAD_MICRO_BATCHES = 0
     from ciuic_trainer.data.dataset import Split, TokenSplit
     from ciuic_trainer.data.sources import LocalFiles
 
@@ -65,7 +66,8 @@ def simulate_faulty_device(rank: int) -> None:
 def inject_at_steps(faults: Mapping[int, str]) -> None:
     """Inject the named fault at each given step, counted from the start of the attempt."""
     stepper = importlib.import_module("ciuic_trainer.step").Stepper
-    original, counter = stepper.run_step, {"steps": 0}
+    original = stepper.run_step
+    counter = {"steps": 0}
 
     def run_step(self: Any, *arguments: Any) -> Any:
         counter["steps"] += 1
@@ -111,11 +113,10 @@ def kill_before_snapshot(rank: int, step: int, gradients: float) -> None:
 
     Scaling the gradients gives each attempt a distinct state.
     """
-    writer, stepper = (
-        importlib.import_module("ciuic_trainer.checkpoints.async_writer").SnapshotWriter,
-        importlib.import_module("ciuic_trainer.step").Stepper,
-    )
-    write, run_step = writer.write, stepper.run_step
+    writer = importlib.import_module("ciuic_trainer.checkpoints.async_writer").SnapshotWriter
+    stepper = importlib.import_module("ciuic_trainer.step").Stepper
+    write = writer.write
+    run_step = stepper.run_step
 
     def write_or_die(self: Any, pending: Any, current_step: int, *arguments: Any) -> Any:
         if current_step == step and int(os.environ["RANK"]) == rank:
@@ -126,7 +127,8 @@ def kill_before_snapshot(rank: int, step: int, gradients: float) -> None:
         with _gradient(self, gradients, rank=None):
             return run_step(self, *arguments)
 
-    writer.write, stepper.run_step = write_or_die, run_scaled_step
+    writer.write = write_or_die
+    stepper.run_step = run_scaled_step
 
 
 def print_clipped_norms() -> None:
@@ -139,8 +141,10 @@ def print_clipped_norms() -> None:
         import torch.distributed
 
         engine = build(training, *arguments)
-        optimizer, squares = engine.wrapped.optimizer, []
-        clip, flats = optimizer.unscale_and_clip_grads, optimizer.fp32_partitioned_groups_flat
+        optimizer = engine.wrapped.optimizer
+        squares = []
+        clip = optimizer.unscale_and_clip_grads
+        flats = optimizer.fp32_partitioned_groups_flat
 
         def clipped(number: int, norm: Any) -> None:
             clip(number, norm)

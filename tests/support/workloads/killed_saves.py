@@ -48,14 +48,16 @@ def train(root: Path, line_count: int) -> None:
         save_file(create_tensors(step), directory / "model.safetensors")
         return directory
 
-    storage, incoming = AutomaticSaveStorage(CONFIG, root, root / "disk"), root / "automatic-saves/incoming"
+    storage = AutomaticSaveStorage(CONFIG, root, root / "disk")
+    incoming = root / "automatic-saves/incoming"
     loop = save_requests._Loop(save_requests.Saver("test", print, write), Meetings(None, 1, ""), lambda **_: None)
     loop._orders = Orders(automatic_directory=str(incoming))
     for step in (1, 2):
         assert loop._save_automatically(step, is_periodic=True)
         directory = incoming / str(step)
         storage.add_part(describe_part(directory, CheckpointId(step, 1)))
-    reused, step = (root / "automatic-saves/own-0/1.a1/files/state.pt").stat().st_ino, 3
+    reused = (root / "automatic-saves/own-0/1.a1/files/state.pt").stat().st_ino
+    step = 3
     kill_at_line(line_count)
     assert loop._save_automatically(step, is_periodic=True)
     assert (incoming / "3/state.pt").stat().st_ino == reused

@@ -19,7 +19,8 @@ from ciuic.hook.saves import file_pool
 from ciuic.hook.saves.file_pool import pooled_writer
 
 file_pool.CHUNK_BYTES = 4096
-device, root = sys.argv[1], Path(f"rank-{os.environ.get('RANK')}").absolute()
+device = sys.argv[1]
+root = Path(f"rank-{os.environ.get('RANK')}").absolute()
 
 
 class SavesItself:
@@ -52,7 +53,8 @@ saves: list[Any] = []
 inodes: list[set[int]] = []
 for step, size in enumerate((5000, 5000, 3000, 9000)):
     shutil.rmtree(root / str(step - 2), ignore_errors=True)
-    directory, tensors = root / str(step), create_tensors(size)
+    directory = root / str(step)
+    tensors = create_tensors(size)
     directory.mkdir(parents=True)
     views = {"empty": torch.zeros(0), "view": tensors["half"].t()[1:], **tensors, "tied": tensors["first"]}
     with pooled_writer.pooling(directory, root / "pool"):

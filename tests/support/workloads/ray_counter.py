@@ -41,7 +41,8 @@ def main() -> None:
         time.sleep(0.2)
     other = next(node for node in ray.nodes() if node["NodeID"] != ray.get_runtime_context().get_node_id())
     actors = [start_actor(Trainer, other), start_actor(Rollout, other, max_restarts=-1, max_task_retries=-1)]
-    order_file, order = DIRECTORY / f"order-{os.environ['CIUIC_ATTEMPT']}", ""
+    order_file = DIRECTORY / f"order-{os.environ['CIUIC_ATTEMPT']}"
+    order = ""
     while order != "finish":
         order = order_file.read_text() if order_file.exists() else ""
         ray.get([actor.step.remote(order) for actor in actors])

@@ -24,11 +24,13 @@ from ciuic.hook.heartbeats import heartbeats
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc.attempt_directory import write_instruction
 
-HERE, RANK = Path.cwd(), int(os.environ["RANK"])
+HERE = Path.cwd()
+RANK = int(os.environ["RANK"])
 STEPS = 8
 SAMPLES = [{"x": torch.full((4,), index / 10), "labels": index} for index in range(10)]
 """With two ranks and two batches in a step, an epoch has three steps, and the last one has only one batch."""
-batches, pushes = [], []
+batches = []
+pushes = []
 sys.modules["datasets"] = None  # No case uses it, and the tested version cannot be imported beside transformers 4.
 
 
@@ -158,7 +160,8 @@ def list_output():
     return sorted(str(path) for path in Path("out").rglob("*") if ".deepseekjob" not in path.parts)
 
 
-requester, counts = Requester(), {}
+requester = Requester()
+counts = {}
 reach_boundary = requester.reach_boundary
 
 
@@ -172,12 +175,15 @@ sys.modules["ciuic.hook.saves.save_requests"].save_requests.reach_boundary = cou
 torch.distributed.init_process_group("gloo")
 for case in sys.argv[1:]:
     train = CASES[case]
-    reference, files, own_pushes = run(train), list_output(), list(pushes)
+    reference = run(train)
+    files = list_output()
+    own_pushes = list(pushes)
     os.environ["FULL_DISK_STEP"] = "1"
     assert run(train, "automatic") == reference, "the automatic saves have changed the training"
     assert list_output() == files
     assert pushes == own_pushes, "an automatic save was published on the Hub"
-    saves, cause = requester.automatic_saves, requester.cause
+    saves = requester.automatic_saves
+    cause = requester.cause
     for step, path in saves.items():
         check_resume(train, reference, step, path)
     if saves:

@@ -15,7 +15,9 @@ from ciuic import progress
 from ciuic.saves import save_if_requested
 
 dist.init_process_group("gloo")
-rank, output, step = dist.get_rank(), Path(os.environ["CIUIC_CHECKPOINT_DIR"]), 0
+rank = dist.get_rank()
+output = Path(os.environ["CIUIC_CHECKPOINT_DIR"])
+step = 0
 log = Path(sys.argv[1], f"rank-{rank}").open("a", buffering=1)  # noqa: SIM115
 if restored := os.environ["CIUIC_RESUME_FROM"]:
     step = int(Path(restored, f"state-{rank}").read_text())

@@ -50,13 +50,17 @@ class Requester:
         automatic_obstacle: tuple[str, str] | None = None,
     ) -> None:
         assert automatic_obstacle is None
-        self.saver, self.cause, self.automatic_saves = saver, limitation[0] if limitation else None, {}
+        self.saver = saver
+        self.cause = limitation[0] if limitation else None
+        self.automatic_saves = {}
 
     def decline(self, cause: str, _remedy: str) -> None:
-        self.saver, self.cause = None, cause
+        self.saver = None
+        self.cause = cause
 
     def reach_boundary(self, step: int, *, is_resumable: bool = True) -> None:
-        kind, steps = os.environ.get("SAVE_KIND"), os.environ.get("SAVE_STEPS", str(step)).split(",")
+        kind = os.environ.get("SAVE_KIND")
+        steps = os.environ.get("SAVE_STEPS", str(step)).split(",")
         if self.saver is None or not is_resumable or str(step) not in steps:
             return
         if kind == "requested":

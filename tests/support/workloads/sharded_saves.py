@@ -21,8 +21,10 @@ from ciuic.ipc.attempt_directory import ATTEMPT_DIR, read_instruction
 from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.ipc.save_requests import Orders
 
-root, rank = Path(os.environ["CIUIC_CHECKPOINT_DIR"]), int(os.environ["RANK"])
-SHARD, SHARD_BYTES = f"bf16_zero_pp_rank_{rank}_mp_rank_00_optim_states.pt", int(sys.argv[1 + rank])
+root = Path(os.environ["CIUIC_CHECKPOINT_DIR"])
+rank = int(os.environ["RANK"])
+SHARD = f"bf16_zero_pp_rank_{rank}_mp_rank_00_optim_states.pt"
+SHARD_BYTES = int(sys.argv[1 + rank])
 step = 0
 
 

@@ -40,7 +40,8 @@ def main(model: str, records_file: str, output: str, *names: str) -> None:
     formats = json.loads(Path(records_file).read_text())
     shutil.copy(TEMPLATES / "smollm2_training.jinja", output)
     for name in names:
-        tokenizer, directory = AutoTokenizer.from_pretrained(model), Path(output, name)
+        tokenizer = AutoTokenizer.from_pretrained(model)
+        directory = Path(output, name)
         if name != "published":
             tokenizer.chat_template = (TEMPLATES / f"{name}.jinja").read_text()
             special = re.findall(r"<[|\uff5c][\w\u2581]+[|\uff5c]>|<\w+_of_turn>", tokenizer.chat_template)

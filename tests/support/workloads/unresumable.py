@@ -7,7 +7,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-CASE, BASE = sys.argv[1], Path(sys.argv[2])
+CASE = sys.argv[1]
+BASE = Path(sys.argv[2])
 OUTPUT = BASE / "output"
 steps: list[int] = []
 
@@ -75,7 +76,8 @@ def train_with_hugging_face() -> None:
             use_cpu=True,
             report_to="none",
         )
-        model, trainer = Model(), {"partial-save": EncoderTrainer, "missing-tensor": BiasTrainer}.get(CASE, Trainer)
+        model = Model()
+        trainer = {"partial-save": EncoderTrainer, "missing-tensor": BiasTrainer}.get(CASE, Trainer)
         if CASE == "missing-tensor":
             model._keys_to_ignore_on_save = None  # type: ignore[assignment]  # Without it, the Trainer raises an error.
         trainer(model, arguments, train_dataset=[{"x": torch.ones(4)}] * 128, callbacks=[Steps()]).train()

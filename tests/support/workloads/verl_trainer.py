@@ -66,7 +66,8 @@ class AgentLoops:
         import transfer_queue
         from verl.utils.tensordict_utils import list_of_dict_to_tensordict
 
-        step, ones = prompts["global_steps"], torch.ones(TOKENS, dtype=torch.long)
+        step = prompts["global_steps"]
+        ones = torch.ones(TOKENS, dtype=torch.long)
         tag = {"status": "success", "prompt_len": TOKENS, "response_len": TOKENS, "seq_len": 2 * TOKENS}
         tag |= dict.fromkeys(("global_steps", "min_global_steps", "max_global_steps"), step)
         for uid, seed in zip(prompts["uid"], prompts["seed"], strict=True):
@@ -101,7 +102,9 @@ class TaskRunner:
                 self._init_dump_executor()
                 self.resource_pool_manager = Mock(get_n_gpus=lambda: len(workers))
                 self.actor_rollout_wg = WorkerGroup(workers)
-                self.checkpoint_manager, self.reward_loop_manager, self.llm_server_manager = Mock(), Mock(), Mock()
+                self.checkpoint_manager = Mock()
+                self.reward_loop_manager = Mock()
+                self.llm_server_manager = Mock()
                 self._load_checkpoint()
 
             def _balance_batch(self, batch: Any, metrics: Any) -> Any:
@@ -129,7 +132,8 @@ class TaskRunner:
         from verl.utils.dataset.rl_dataset import collate_fn
 
         def generate(prompts: Any) -> Any:
-            count, seeds = len(prompts), prompts.non_tensor_batch["seed"].astype(float)
+            count = len(prompts)
+            seeds = prompts.non_tensor_batch["seed"].astype(float)
             mask = torch.ones(count, 2 * TOKENS, dtype=torch.long)
             scores = torch.tensor(np.sin(np.outer(seeds + 1, np.arange(count) + 1)).diagonal().copy()).float()
             tensors = {"prompts": mask[:, :TOKENS], "responses": mask[:, TOKENS:], "attention_mask": mask}
@@ -157,7 +161,8 @@ class TaskRunner:
             val_dataset=dataset,
             collate_fn=collate_fn,
         )
-        trainer.actor_rollout_wg, trainer.checkpoint_manager = WorkerGroup(workers), Mock()
+        trainer.actor_rollout_wg = WorkerGroup(workers)
+        trainer.checkpoint_manager = Mock()
         trainer.async_rollout_manager = Mock(generate_sequences=generate)
         trainer.fit()
 

@@ -79,7 +79,8 @@ def test_only_bulk_tcp_traffic_counts(message_bytes: int, counts: bool) -> None:
 
 
 def test_process_that_blocks_its_inspection_does_not_block_reports(monkeypatch: pytest.MonkeyPatch) -> None:
-    released, threads = threading.Event(), list[threading.Thread]()
+    released = threading.Event()
+    threads = list[threading.Thread]()
 
     def block(pid: int) -> ProcessSample:
         threads.append(threading.current_thread())

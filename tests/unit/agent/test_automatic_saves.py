@@ -27,7 +27,9 @@ class Pod:
     """A pod with equal limits for memory and disk, of which 9,000 KiB are usable."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.directory, self.job_bytes, self.kills = directory, KIB, 0
+        self.directory = directory
+        self.job_bytes = KIB
+        self.kills = 0
         monkeypatch.setattr(cgroup_memory, "read_memory_stats", self._read_stats)
         monkeypatch.setattr(space, "SAMPLE_SECONDS", -1)
         monkeypatch.setattr(space, "DISK_SCAN_SECONDS", -1)

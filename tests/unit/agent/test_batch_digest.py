@@ -13,7 +13,8 @@ torch = pytest.importorskip("torch")
 
 @pytest.mark.parametrize("dtype", ["bool", "int64", "bfloat16", "complex64"])
 def test_checksum_depends_only_on_the_values_and_their_order(dtype: str) -> None:
-    rows, state = torch.eye(3).to(getattr(torch, dtype)), torch.get_rng_state()
+    rows = torch.eye(3).to(getattr(torch, dtype))
+    state = torch.get_rng_state()
     views = [rows[:1, 0], rows[0, 0], rows[:0]]
     checksum = compute_checksum({"rows": rows, "views": views, "path": "/tmp/first"})
     assert checksum == compute_checksum(UserDict(path="/tmp/second", views=tuple(views), rows=rows.T))

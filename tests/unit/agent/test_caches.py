@@ -11,7 +11,9 @@ from ciuic_agent.ranks import caches
 from ciuic_api.wire.agent_config import CACHE_ENV, READ_ONLY_ROOT_VARIABLES
 from tests.support.builders import agent_config
 
-MODEL, TOKEN, KERNEL = ".cache/huggingface/hub/model", ".cache/huggingface/token", ".triton/cache/key/kernel"
+MODEL = ".cache/huggingface/hub/model"
+TOKEN = ".cache/huggingface/token"
+KERNEL = ".triton/cache/key/kernel"
 KEPT = {MODEL, KERNEL, ".cache/huggingface/datasets/table", "torchinductor_me/graph"}
 
 

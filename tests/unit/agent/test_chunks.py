@@ -24,13 +24,15 @@ from tests.support.checkpoint_files import read_tree
 from tests.support.processes.runs import apply_retention
 from tests.support.stored_files import describe_part, read_stored_files, upload_part, view_part
 
-FIRST, LINEAGE = CheckpointId(10, 1), (Attempt(attempt=1),)
+FIRST = CheckpointId(10, 1)
+LINEAGE = (Attempt(attempt=1),)
 
 
 class CountingStore(DirectoryStore):
     """Counts the transfers of chunks, and is down once `limit` is reached."""
 
-    transfers, limit = 0, 10**6
+    transfers = 0
+    limit = 10**6
 
     def _count(self, key: str) -> None:
         if "/chunks/" in key:
@@ -49,7 +51,8 @@ class CountingStore(DirectoryStore):
 
 class Run:
     def __init__(self, base: Path) -> None:
-        self.base, self.root = base, base / "output"
+        self.base = base
+        self.root = base / "output"
         self.root.mkdir()
         self.store = CountingStore(StoreConfig(bucket="store", prefix="run", directory=str(base), concurrency=1))
         self.repository = CheckpointRepository(self.store, "run", compatibility_key="", job_uid="job")
@@ -63,7 +66,8 @@ class Run:
         assert not self.repository.commit(part.checkpoint, LINEAGE, 1)
 
     def download(self) -> dict[str, bytes]:
-        target, files = self.base / "restored", self.fetcher.read_part(0).files
+        target = self.base / "restored"
+        files = self.fetcher.read_part(0).files
         target.mkdir(exist_ok=True)
         for name in files:
             (target / name).touch()
@@ -81,7 +85,8 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 def test_interrupted_transfer_continues_in_both_directions(run: Run) -> None:
     (run.root / "model").write_bytes(os.urandom(3 * BLOCK_BYTES + 5))
     for transfer in (run.commit, run.download):
-        run.store.transfers, run.store.limit = 0, 2
+        run.store.transfers = 0
+        run.store.limit = 2
         with pytest.raises(StoreUnreachableError):
             transfer()
         run.store.limit = 100

@@ -34,7 +34,9 @@ class SingleStepStore:
 
     def __init__(self, store: PlainStore, responses: list[Any]) -> None:
         self.get = store.get
-        self._store, self._responses, self._replay = store, responses, list(responses)
+        self._store = store
+        self._responses = responses
+        self._replay = list(responses)
 
     def __getattr__(self, name: str) -> Any:
         def request(*arguments: Any, **options: Any) -> Any:
@@ -51,7 +53,8 @@ def explore(store: PlainStore, running: dict[str, list[Any]], winners: str = "")
     if not running:
         yield winners, store
     for uid in running:
-        branch, remaining = copy.deepcopy(store), {name: list(responses) for name, responses in running.items()}
+        branch = copy.deepcopy(store)
+        remaining = {name: list(responses) for name, responses in running.items()}
         try:
             rival = open_log(SingleStepStore(branch, remaining[uid])).claim(owner(uid, 2), "old")
         except Preempted:

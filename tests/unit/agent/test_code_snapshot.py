@@ -23,7 +23,8 @@ def receive(tmp_path: Path, files: dict[str, str], *others: tarfile.TarInfo) -> 
 
 def entry(name: str, kind: bytes, target: object = "") -> tarfile.TarInfo:
     member = tarfile.TarInfo(name)
-    member.type, member.linkname = kind, str(target)
+    member.type = kind
+    member.linkname = str(target)
     return member
 
 
@@ -57,7 +58,8 @@ def test_nothing_is_written_through_a_link(tmp_path: Path) -> None:
 
 
 def test_only_changed_files_are_restored_and_their_hard_links_keep_the_change(tmp_path: Path) -> None:
-    files, root = {"run.sh": "#!/bin/sh", "last.pt": "old", "train.py": ""}, tmp_path / "root"
+    files = {"run.sh": "#!/bin/sh", "last.pt": "old", "train.py": ""}
+    root = tmp_path / "root"
     snapshot = receive(tmp_path, files)
     assert snapshot.extract() == list(files) and os.access(root / "run.sh", os.X_OK)
     (root / "last.pt").write_text("trained")
@@ -68,7 +70,8 @@ def test_only_changed_files_are_restored_and_their_hard_links_keep_the_change(tm
 
 
 def test_restart_keeps_a_checkpoint_that_has_replaced_an_uploaded_one(tmp_path: Path) -> None:
-    files, root = {"last.pt": "\0local", "config.yaml": "a"}, tmp_path / "root"
+    files = {"last.pt": "\0local", "config.yaml": "a"}
+    root = tmp_path / "root"
     snapshot = receive(tmp_path, files)
     snapshot.extract()
     (root / "last.pt").write_text("\0trained")

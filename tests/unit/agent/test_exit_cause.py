@@ -108,7 +108,8 @@ def test_message_names_the_fatal_error(exit_code: int, lines: list[str], message
 
 
 def test_oom_kill_is_named_as_the_cause() -> None:
-    before, after = MemoryStats(1, 300 << 20), MemoryStats(2, 300 << 20)
+    before = MemoryStats(1, 300 << 20)
+    after = MemoryStats(2, 300 << 20)
     assert detect_oom_kill(before, before) is None
     killed = detect_oom_kill(before, after)
     assert killed is not None
@@ -154,7 +155,8 @@ def test_memory_is_read_from_either_version_of_cgroups(tmp_path: Path) -> None:
 
 def test_privileged_container_finds_its_own_cgroup(tmp_path: Path) -> None:
     """With cgroup v2, a privileged container sees the node's whole hierarchy."""
-    groups, container = tmp_path / "cgroup", tmp_path / "kubepods/pod1/container"
+    groups = tmp_path / "cgroup"
+    container = tmp_path / "kubepods/pod1/container"
     groups.write_text("0::/kubepods/pod1/container\n")
     assert find_own_cgroup(tmp_path, groups) == tmp_path, "an unprivileged container sees its own cgroup at the root"
     container.mkdir(parents=True)

@@ -21,7 +21,9 @@ FINAL = CheckpointId(7, 1)
 async def test_copy_outlives_the_drain_unless_the_spare_gets_another_slot(
     monkeypatch: pytest.MonkeyPatch, slot: int, is_finished: bool
 ) -> None:
-    has_begun, may_continue, outcomes = threading.Event(), threading.Event(), list[bool]()
+    has_begun = threading.Event()
+    may_continue = threading.Event()
+    outcomes = list[bool]()
 
     def copy_parts(*arguments: Any) -> None:
         is_needed: Callable[[], bool] = arguments[-1]

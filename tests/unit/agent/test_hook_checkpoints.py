@@ -25,10 +25,13 @@ class Script:
     """Runs stages in successive attempts. An attempt is briefed on the last save of each stage."""
 
     def __init__(self, base: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.base, self._monkeypatch = base, monkeypatch
-        self._attempt, self.automatic_resume = 0, AutomaticResume.ENABLED
+        self.base = base
+        self._monkeypatch = monkeypatch
+        self._attempt = 0
+        self.automatic_resume = AutomaticResume.ENABLED
         self._saved: dict[str, TrainingStage] = {}
-        self._directory, self._marks = base, tuple[str, ...]()
+        self._directory = base
+        self._marks = tuple[str, ...]()
         self.restart()
 
     def restart(self, *, is_edited: bool = False, keeps_marks: bool = True) -> None:
@@ -75,7 +78,8 @@ class Script:
         Return the directory of the checkpoint that was resumed, and the job's step.
         """
         checkpoint = self.events.begin_stage("Trainer", self.base / directory, [setting], **options)
-        stage, step = TrainingStage(**self.read()["stages"][-1]), self.events.to_job_step(10)
+        stage = TrainingStage(**self.read()["stages"][-1])
+        step = self.events.to_job_step(10)
         self.events.report_first_step(step if checkpoint else stage.offset)
         self.events.note_step(step)
         self._saved[stage.identity] = replace(stage, checkpoint=f"{stage.directory}/10", step=step)

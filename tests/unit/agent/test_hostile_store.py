@@ -34,7 +34,8 @@ from tests.support.processes.runs import apply_retention
 from tests.support.saving_job import create_source
 from tests.support.stored_files import describe_part, upload_part
 
-CHECKPOINT, LINEAGE = CheckpointId(10, 1), (Attempt(attempt=1),)
+CHECKPOINT = CheckpointId(10, 1)
+LINEAGE = (Attempt(attempt=1),)
 DIRECTIVE = Directive(
     attempt=2, run=True, slot=0, path_key="key", restore=Restore(checkpoint=CHECKPOINT, tier=Tier.STORE)
 )
@@ -123,9 +124,11 @@ KEYS = (*PLACES[1:], "run/a/a", "run/steps/a", "run/steps/b/a", "run/manifests/n
 @example({"run/steps/1.a1.job": ""}, False)
 def test_store_never_follows_a_link_out_of_the_run(links: dict[str, str], is_relative: bool) -> None:
     with protect_all_but("volume") as base:
-        store, run = open_volume(base), commit(base, "/output", {"a": ""})
+        store = open_volume(base)
+        run = commit(base, "/output", {"a": ""})
         for number, (name, target) in enumerate(sorted(links.items(), reverse=True)):
-            link, victim = base / "volume" / name, base / "victim" / target
+            link = base / "volume" / name
+            victim = base / "victim" / target
             link.parent.mkdir(parents=True, exist_ok=True)
             if link.exists():
                 link.rename(base / f"volume/old-{number}")
@@ -197,7 +200,8 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
         def expand(text: str) -> str:
             return text.replace("BASE", str(base))
 
-        output, unpacked = base / "pod/output", base / "pod/unpacked"
+        output = base / "pod/output"
+        unpacked = base / "pod/unpacked"
         output.mkdir(parents=True)
         (output / "old").symlink_to(base / "victim")  # The user has made this link.
         stages = (TrainingStage("1", "Test", expand(stage) if stage else None),)

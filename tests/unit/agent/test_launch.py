@@ -64,7 +64,8 @@ def test_resume_args_are_passed_only_with_a_checkpoint(
 ) -> None:
     config = agent_config(training=None, command=("train",), resume_args=("--resume", "$(CIUIC_RESUME_FROM)"))
     launcher = Launcher(config, {}, tmp_path, tmp_path / "scratch")
-    launcher.checkpoint_environ, launcher.has_resume_args = {"CIUIC_RESUME_FROM": restored}, bool(restored)
+    launcher.checkpoint_environ = {"CIUIC_RESUME_FROM": restored}
+    launcher.has_resume_args = bool(restored)
     start, *_ = launcher.prepare_ranks(Directive(attempt=1, run=True, slot=0, rendezvous="127.0.0.1:1"))
     assert start.command == ("train", *expected)
 
@@ -188,8 +189,10 @@ def test_download_takes_one_buffer_wherever_two_fit(tmp_path: Path, shards: int,
 
 
 def test_replicas_follow_the_snapshots_to_the_disk_and_a_resize_frees_it(tmp_path: Path) -> None:
-    launcher, disk = create_trainer_launcher(tmp_path), tmp_path / "disk/snapshots"
-    own, replica = launcher.get_tiers(0)[0], launcher.get_replica_tiers(1)[1]
+    launcher = create_trainer_launcher(tmp_path)
+    disk = tmp_path / "disk/snapshots"
+    own = launcher.get_tiers(0)[0]
+    replica = launcher.get_replica_tiers(1)[1]
     download(own)
     download(replica)
     own.move_to_disk(disk)
@@ -208,7 +211,8 @@ def test_interrupted_move_keeps_the_snapshot_and_leaves_no_extra_file(tmp_path: 
     def interrupt() -> None:
         raise InterruptedError
 
-    tier, disk = create_trainer_launcher(tmp_path).get_tiers(0)[0], tmp_path / "disk/snapshots"
+    tier = create_trainer_launcher(tmp_path).get_tiers(0)[0]
+    disk = tmp_path / "disk/snapshots"
     download(tier)
     with pytest.raises(InterruptedError):
         tier.move_to_disk(disk, interrupt)

@@ -20,7 +20,8 @@ TOPOLOGY = Topology(nodes=2, ranks_per_node=4, node_rank=1, master_addr="10.0.0.
 
 
 def test_references_are_expanded_once_as_in_a_pod() -> None:
-    command, environ = ("$(A)/$(B)", "$$(A)", "$$$(A)", "$(date)", "$A $("), {"A": 'a"', "B": "$(A)"}
+    command = ("$(A)/$(B)", "$$(A)", "$$$(A)", "$(date)", "$A $(")
+    environ = {"A": 'a"', "B": "$(A)"}
     (after_kubelet,) = expand_command([encode(agent_config(command=command))], environ)
     assert expand_command(decode(after_kubelet).command, environ) == ('a"/$(A)', "$(A)", '$a"', "$(date)", "$A $(")
 
@@ -54,7 +55,8 @@ def test_torchrun_prints_no_traceback_for_sigterm(capfd: pytest.CaptureFixture[s
         def __init__(self, sigval: signal.Signals) -> None:
             self.sigval = sigval
 
-    excepthook, errors = Mock(), [SignalException(signal.SIGTERM), SignalException(signal.SIGHUP), ValueError()]
+    excepthook = Mock()
+    errors = [SignalException(signal.SIGTERM), SignalException(signal.SIGHUP), ValueError()]
     for error in errors:
         launcher_support.print_torchrun_exception(excepthook, type(error), error, None)
     assert [call.args[1] for call in excepthook.call_args_list] == errors[1:]

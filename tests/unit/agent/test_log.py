@@ -40,7 +40,8 @@ def test_slow_output_loses_no_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(buffer=os.fdopen(writer, "wb", buffering=0)))
     monkeypatch.setattr(log, "MAX_QUEUED_LINES", 100)
     monkeypatch.setattr(log, "BLOCK_TIMEOUT_SECONDS", 60.0)
-    log_writer, lines = log._LogWriter(), list[bytes]()
+    log_writer = log._LogWriter()
+    lines = list[bytes]()
 
     def read() -> None:
         with os.fdopen(reader, "rb") as stream:

@@ -68,7 +68,9 @@ def test_steps_rise_through_epochs(positions: list[tuple[int, int]], counted: in
 
 
 def test_fast_loop_is_thinned_and_each_loss_is_sampled_once() -> None:
-    tracker, sampler, stored = LossTracker(lambda: 0.0, lambda: None), history.Sampler(), History()
+    tracker = LossTracker(lambda: 0.0, lambda: None)
+    sampler = history.Sampler()
+    stored = History()
     for steps in (range(1, 1001), (), range(1001, 1004)):
         for step in steps:
             tracker.match_line(0, f"step {step} loss {step}.0")

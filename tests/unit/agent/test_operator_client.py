@@ -45,7 +45,8 @@ async def test_periodic_reports_wait_for_a_response_but_urgent_ones_do_not(monke
 
 async def test_quiet_agent_reports_changes_and_answers_a_recall(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operator_client, "REPORT_INTERVAL_SECONDS", 0.01)
-    agent_server, built = FakeAgentServer(free_ports(1)[0]), []
+    agent_server = FakeAgentServer(free_ports(1)[0])
+    built = []
     await agent_server.start()
     current = training_report(1)
 

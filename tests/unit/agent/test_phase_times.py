@@ -88,10 +88,8 @@ def test_reentering_the_current_phase_is_not_progress(measure: Callable[..., dic
 
 
 def test_only_recent_samples_are_used(measure: Callable[..., dict[str, tuple[int, float]]]) -> None:
-    slow, quick = (
-        [(9.0, step(1)), (9.0, step(2))] * 10,
-        [(1.0, step(3)), (1.0, step(4))] * (phase_durations.MAX_SAMPLES // 2),
-    )
+    slow = [(9.0, step(1)), (9.0, step(2))] * 10
+    quick = [(1.0, step(3)), (1.0, step(4))] * (phase_durations.MAX_SAMPLES // 2)
     assert measure((0.0, enter(Phase.STEP)), *slow, *quick)["step"] == (20 + phase_durations.MAX_SAMPLES, 1.0)
 
 
@@ -108,7 +106,8 @@ def test_percentile(count: int, expected: int) -> None:
 @pytest.mark.parametrize(("slow_steps", "pause_seconds"), [(1, 300.0), (30, 0.0)], ids=["save", "slow period"])
 def test_only_an_isolated_slow_step_is_a_pause(slow_steps: int, pause_seconds: float) -> None:
     """The slow steps enter and leave a full ring buffer."""
-    pauses, fast = [], [1.0] * (phase_durations.MAX_SAMPLES + 5)
+    pauses = []
+    fast = [1.0] * (phase_durations.MAX_SAMPLES + 5)
     with mmap.mmap(-1, phase_durations.size_bytes(1)) as ring:
         for seconds in (*fast, *[300.0] * slow_steps, *fast):
             phase_durations.add(ring, 0, 0, seconds)

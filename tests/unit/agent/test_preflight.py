@@ -56,7 +56,8 @@ def test_interface_problems_are_explained(pattern: str, code: str, expected: str
 
 
 def test_user_variable_wins_with_a_warning(tmp_path: Path) -> None:
-    config, environ = agent_config(interface="eth0"), {"NCCL_SOCKET_IFNAME": "mine"}
+    config = agent_config(interface="eth0")
+    environ = {"NCCL_SOCKET_IFNAME": "mine"}
     result = resolve_interfaces(config, environ, INTERFACES)
     launcher = Launcher(config, environ, tmp_path, tmp_path)
     launcher.preflight_variables = result.variables
@@ -103,7 +104,8 @@ def test_old_driver_is_found_without_importing_torch(
 
 
 def test_nccl_version_falls_back_to_the_variable_of_nvidia_images(tmp_path: Path) -> None:
-    config, environ = agent_config(command=("train",)), {"PATH": str(tmp_path)}
+    config = agent_config(command=("train",))
+    environ = {"PATH": str(tmp_path)}
     assert read_nccl_version(config, environ) is None
     assert read_nccl_version(config, environ | {"NCCL_VERSION": "2.21.5-1"}) == (2, 21)
 

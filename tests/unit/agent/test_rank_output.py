@@ -13,7 +13,8 @@ def test_output_counts_as_processed_only_after_the_last_line() -> None:
     output = RankOutput(reader)
     os.write(writer, b"Traceback\nKeyError")
     os.close(writer)
-    count, lines = output.count_written_bytes(), output.read_lines()
+    count = output.count_written_bytes()
+    lines = output.read_lines()
     assert count == len(b"Traceback\nKeyError") and not output.has_processed(count)
     for line in (b"Traceback", b"KeyError"):
         assert next(lines) == line and not output.has_processed(count), "the line is still being processed"
@@ -24,7 +25,8 @@ def test_later_output_of_an_orphan_is_not_awaited() -> None:
     reader, writer = os.pipe()
     output = RankOutput(reader)
     os.write(writer, b"KeyError\n")
-    count, lines = output.count_written_bytes(), output.read_lines()
+    count = output.count_written_bytes()
+    lines = output.read_lines()
     assert next(lines) == b"KeyError"
     for _ in range(2):
         os.write(writer, b"I live\n")

@@ -30,7 +30,8 @@ POD = Inventory(
     memlock_bytes=-1,
     nccl_version=(2, 27),
 )
-ONLY_FIRST, DISABLED = {"NCCL_IB_HCA": "=mlx5_1:1"}, {"NCCL_IB_DISABLE": "1"}
+ONLY_FIRST = {"NCCL_IB_HCA": "=mlx5_1:1"}
+DISABLED = {"NCCL_IB_DISABLE": "1"}
 
 
 def roce(address: str, is_v2: bool = True) -> Port:

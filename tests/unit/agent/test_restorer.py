@@ -40,7 +40,8 @@ async def test_transient_error_is_reported_as_a_delay(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize("slow_step", ["prepare", "complete"])
 async def test_slow_restore_is_reported_as_a_delay(slow_step: str) -> None:
     """Otherwise users could not tell which pod the others are waiting for."""
-    has_begun, arrived = threading.Event(), threading.Event()
+    has_begun = threading.Event()
+    arrived = threading.Event()
 
     def run(step: str) -> None:
         if step == slow_step:
@@ -61,7 +62,8 @@ async def test_slow_restore_is_reported_as_a_delay(slow_step: str) -> None:
 
 async def test_ranks_start_before_a_restore_is_complete(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restorer, "RETRY_SECONDS", 0.01)
-    checkpoint, errors = CheckpointId(10, 1), [DamagedCheckpointError("damaged"), StoreUnreachableError("outage")]
+    checkpoint = CheckpointId(10, 1)
+    errors = [DamagedCheckpointError("damaged"), StoreUnreachableError("outage")]
 
     def complete(_: CheckpointId) -> None:
         raise errors[-1]

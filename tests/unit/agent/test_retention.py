@@ -58,7 +58,8 @@ def test_any_history_keeps_the_newest_checkpoints_and_a_bounded_rest(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ciuic_store.retention.MAX_ATTEMPTS_WITH_RECORDS", 3)
-    draw, keep = random.Random(seed), RetentionPolicy(last=2 + seed % 3)
+    draw = random.Random(seed)
+    keep = RetentionPolicy(last=2 + seed % 3)
     committed: dict[CheckpointId, Traits] = {}
     uploaded: set[CheckpointId] = set()
     recorded: list[Attempt] = []
@@ -107,7 +108,9 @@ def test_abandoned_checkpoints_stay_until_a_later_attempt_has_committed() -> Non
 
 
 def test_checkpoints_of_a_completed_run_outlast_the_next_run() -> None:
-    completed, abandoned, current = CheckpointId(10, 1), CheckpointId(10, 2), CheckpointId(10, 3)
+    completed = CheckpointId(10, 1)
+    abandoned = CheckpointId(10, 2)
+    current = CheckpointId(10, 3)
     committed = dict.fromkeys((completed, abandoned, current), Traits())
     attempts = [FIRST, attempt_link(2), attempt_link(3, 2)]
     run = Inventory(tip=3, run_start=2, attempts=attempts, committed=committed, old=set(committed))
@@ -135,10 +138,13 @@ def test_a_pin_at_any_moment_of_a_deletion_is_either_refused_or_honored(
 
     def race(position: int, is_killed: bool) -> bool | None:
         directory = tmp_path / f"{position}-{is_killed}"
-        deleter, pinner, requests = open_run(directory), open_run(directory), itertools.count()
+        deleter = open_run(directory)
+        pinner = open_run(directory)
+        requests = itertools.count()
         for step in (10, 20, 30):
             save(deleter, step, FIRST)
-        manifest, outcomes = pinner.get_manifest(OLDEST), []
+        manifest = pinner.get_manifest(OLDEST)
+        outcomes = []
 
         def interleave(request: Callable[[str], object]) -> Callable[[str], object]:
             def send(key: str) -> object:
@@ -172,7 +178,8 @@ def test_a_pin_at_any_moment_of_a_deletion_is_either_refused_or_honored(
 
 
 def test_an_expired_pin_keeps_nothing_and_an_unreadable_one_never_expires(path: Path) -> None:
-    run, now = open_run(path), datetime.now(UTC)
+    run = open_run(path)
+    now = datetime.now(UTC)
     save(run, 40, FIRST)
     run.pin(run.get_manifest(OLDEST), user=None, reason=None, expires=now - timedelta(seconds=1))
     (path / "pins/20.a1.torn.json").write_text("{")
@@ -209,12 +216,15 @@ def test_what_attempts_store_besides_checkpoints_is_bounded(tmp_path: Path, monk
     monkeypatch.setattr("os.fsync", lambda descriptor: None)
     for module in ("repository", "retention"):
         monkeypatch.setattr(f"ciuic_store.{module}.MAX_ATTEMPTS_WITH_RECORDS", 2)
-    path, now = tmp_path / "run", datetime.now(UTC)
-    earlier, run = open_run(path, "earlier"), open_run(path)
+    path = tmp_path / "run"
+    now = datetime.now(UTC)
+    earlier = open_run(path, "earlier")
+    run = open_run(path)
     earlier.claim(owner(1, "earlier"), "")
     result = Path(earlier.put_file(earlier.name_output(1, "model"), b"result"))
     profile = Path(run.put_file("diagnostics/profiles/1.json", b"trace"))
-    newest, counts = save(earlier, 1, FIRST), []
+    newest = save(earlier, 1, FIRST)
+    counts = []
     for attempt in range(2, 12):
         assert run.claim(owner(attempt), "earlier") is None
         newest = save(run, attempt, attempt_link(attempt, newest.attempt, newest))
@@ -267,7 +277,8 @@ def test_newest_committed_checkpoint_before_a_divergence_is_pinned(path: Path) -
 
 
 def test_checkpoint_is_protected_until_it_can_be_pinned(path: Path) -> None:
-    run, late = open_run(path), CheckpointId(40, 1)
+    run = open_run(path)
+    late = CheckpointId(40, 1)
     pins = ResumePins(run)
     assert pins.apply(PinOrders(pending=OLDEST, abandoned=(late,))) == {OLDEST, late}
     save(run, 40, FIRST)

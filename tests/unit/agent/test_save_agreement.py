@@ -26,7 +26,8 @@ class Store:
 
     def __init__(self, delay: Callable[[], object] = lambda: None) -> None:
         self.values: dict[str, str] = {}
-        self._lock, self._delay = threading.Lock(), delay
+        self._lock = threading.Lock()
+        self._delay = delay
 
     def set(self, key: str, value: str) -> None:
         self._delay()
@@ -54,7 +55,8 @@ def train(store: Store, requests: list[dict[int, str]], timeout_seconds: float) 
     collective = threading.Barrier(len(requests), timeout=GUARD_SECONDS)
 
     def run(pending: dict[int, str]) -> list[tuple[int, str]]:
-        meetings, saves = Meetings(store, len(requests), "job"), []
+        meetings = Meetings(store, len(requests), "job")
+        saves = []
         for step in range(STEPS):
             collective.wait()
             if step not in pending:
@@ -159,7 +161,8 @@ def run_ranks(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
     def run(*ranks: Rank, timeout_seconds: float = GUARD_SECONDS, store: Store | None = None) -> None:
         monkeypatch.setattr(protocol, "REQUEST_TIMEOUTS_SECONDS", (timeout_seconds,) * 4)
-        store, collective = store or Store(), threading.Barrier(len(ranks), timeout=GUARD_SECONDS)
+        store = store or Store()
+        collective = threading.Barrier(len(ranks), timeout=GUARD_SECONDS)
 
         def run_one(rank: Rank) -> None:
             current.rank = rank
@@ -179,7 +182,8 @@ def test_late_lost_and_reordered_orders_never_give_a_mixed_checkpoint(
 
     def make_rank(number: int) -> Rank:
         requests = [generator.choice(("", "a", "b")) for _ in range(STEPS + 1)]
-        stop_step, has_room = generator.randint(4, STEPS + 2), [generator.random() < 0.7 for _ in requests]
+        stop_step = generator.randint(4, STEPS + 2)
+        has_room = [generator.random() < 0.7 for _ in requests]
         return Rank(
             lambda step: Orders(
                 request_id=requests[step],
@@ -225,7 +229,8 @@ def test_slow_rank_keeps_its_save_although_the_store_ends_with_the_first_pod(
 
 
 def test_a_request_that_one_pod_never_gets_is_given_up(run_ranks: Callable[..., None]) -> None:
-    asked, unaware = Rank(lambda _: Orders(request_id="a")), Rank(lambda _: Orders())
+    asked = Rank(lambda _: Orders(request_id="a"))
+    unaware = Rank(lambda _: Orders())
     run_ranks(asked, unaware, timeout_seconds=0.01)
     assert (asked.saves, unaware.saves, asked.state.answer) == ([], [], Answer("a"))
 
@@ -286,7 +291,8 @@ def test_interval_follows_the_pause_and_the_failure_rate(
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
 ) -> None:
-    clock, rank = SimpleNamespace(now=0.0), Rank(lambda _: Orders())
+    clock = SimpleNamespace(now=0.0)
+    rank = Rank(lambda _: Orders())
     orders = Orders(
         overhead_fraction=0.02,
         failure_interval_seconds=failure_seconds,
@@ -305,7 +311,8 @@ def test_interval_follows_the_pause_and_the_failure_rate(
     saver = protocol.Saver("test", lambda: None, save_automatically, lambda: 10**6)
     loop = protocol._Loop(saver, Meetings(None, 1, ""), rank.publish)
     while len(rank.saves) < 13:
-        clock.now, rank.step = clock.now + step_seconds, rank.step + 1
+        clock.now = clock.now + step_seconds
+        rank.step = rank.step + 1
         if (decision := loop.decide(rank.step, is_resumable=True)) is not None:
             loop.execute(decision, rank.step)
         assert not rank.state.automatic_error
@@ -341,7 +348,8 @@ def test_the_save_before_a_stop_stays_reshardable_and_is_not_the_measured_pause(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     orders = Orders(prefers_automatic=True, overhead_fraction=0.02, automatic_directory=str(tmp_path))
-    clock, rank = SimpleNamespace(now=0.0), Rank(lambda step: replace(orders, is_stopping=step == 6))
+    clock = SimpleNamespace(now=0.0)
+    rank = Rank(lambda step: replace(orders, is_stopping=step == 6))
     monkeypatch.setenv(MIN_INTERVAL_ENV, "0")
     monkeypatch.setattr(protocol, "HOLD_TIMEOUT_SECONDS", 0)
     monkeypatch.setattr(protocol, "time", SimpleNamespace(monotonic=lambda: clock.now))
@@ -353,7 +361,8 @@ def test_the_save_before_a_stop_stays_reshardable_and_is_not_the_measured_pause(
         return directory
 
     saver = protocol.Saver("test", lambda: None, save_automatically, allows_rank_local=True)
-    loop, kinds = protocol._Loop(saver, Meetings(None, 1, ""), rank.publish), []
+    loop = protocol._Loop(saver, Meetings(None, 1, ""), rank.publish)
+    kinds = []
     for rank.step in range(1, 7):
         if (decision := loop.decide(rank.step, is_resumable=True)) is not None:
             loop.execute(decision, rank.step)

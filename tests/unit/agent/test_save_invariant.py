@@ -176,8 +176,10 @@ def test_success_stores_every_file(program: Program) -> None:
 @given(PROGRAMS, st.floats(0, 1), st.sampled_from(("ranks", "pod", "disk")), st.integers(0, 1))
 def test_failure_leaves_whole_saves_and_all_results(program: Program, position: float, lost: str, slot: int) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        run, slot = start(program, directory), slot % program.nodes
-        job, loses_disk = run.job, lost == "disk" and not (program.is_shared and program.nodes > 1)
+        run = start(program, directory)
+        slot = slot % program.nodes
+        job = run.job
+        loses_disk = lost == "disk" and not (program.is_shared and program.nodes > 1)
         writes = len(SAVE_STEPS) * (4 * program.nodes + 3)
         for _ in itertools.islice(run.play(), round(position * writes)):
             pass

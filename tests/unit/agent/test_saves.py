@@ -287,7 +287,8 @@ def test_listing_from_before_the_end_of_a_save_is_not_used(tmp_path: Path) -> No
 
 
 def test_each_pod_contributes_what_the_cache_of_another_one_hides() -> None:
-    old, new = FileEntry(FileVersion(9, 1)), FileEntry(FileVersion(9, 2))
+    old = FileEntry(FileVersion(9, 1))
+    new = FileEntry(FileVersion(9, 2))
     offers = {
         0: Offer(view=View(), has_save=True, files={"a": new, "b": old, "open": new}),
         1: Offer(view=View(), has_save=True, files={"a": old, "b": new, "c": new}, unfinished=frozenset({"open"})),
@@ -361,7 +362,8 @@ def test_directory_without_a_save_is_reset_only_for_a_framework(tmp_path: Path, 
 
 @pytest.mark.parametrize("keeps_disk", [True, False])
 def test_new_pod_finds_the_batch_that_followed_a_committed_save(tmp_path: Path, keeps_disk: bool) -> None:
-    job, batch = SavingJob(tmp_path), BatchDigest(10, 0, 1, 7)
+    job = SavingJob(tmp_path)
+    batch = BatchDigest(10, 0, 1, 7)
     job.step(10)
     with job.script.saving("checkpoint-10", Scope.JOB):
         job.script.write("checkpoint-10/model")

@@ -29,7 +29,8 @@ sys.exit(3)
 
 class Pod:
     def __init__(self, directory: Path) -> None:
-        self.scratch, self.workspace = directory / "scratch", directory / "workspace"
+        self.scratch = directory / "scratch"
+        self.workspace = directory / "workspace"
         self.workspace.mkdir()
         (self.workspace / "script.py").write_text(SCRIPT)
         config = agent_config(

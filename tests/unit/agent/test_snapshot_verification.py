@@ -17,7 +17,8 @@ from ciuic_store.snapshots.memory_tier import HEADER_BYTES, ShardCorrupt
 from ciuic_store.snapshots.resharding import Copy, plan_copies
 
 DATA = memoryview(random.Random(0).randbytes(1000))
-OLDER, NEWER = CheckpointId(1, 1), CheckpointId(2, 1)
+OLDER = CheckpointId(1, 1)
+NEWER = CheckpointId(2, 1)
 
 
 @pytest.fixture

@@ -24,7 +24,8 @@ from tests.support.checkpoint_files import write_file
 from tests.support.saving_job import create_source
 from tests.support.stored_files import describe_part, upload_part, view_part
 
-SAVE, DATA = CheckpointId(10, 1), b"the weights"
+SAVE = CheckpointId(10, 1)
+DATA = b"the weights"
 UPLOAD = Upload(SAVE, 0)
 CONTEXT = UploadContext(attempt=1, shard_count=1, lineage=(Attempt(attempt=1),))
 
@@ -44,7 +45,8 @@ class Pod:
             buffers = BufferTier(directory / "own", 0, 1)
             buffers.prepare(len(DATA), 1)
             buffers.write(SAVE, persist=False, chunks=[memoryview(DATA)], size_bytes=len(DATA))
-            self.tier, self.replica = buffers, BufferTier(directory / "replica", 0, 1)
+            self.tier = buffers
+            self.replica = BufferTier(directory / "replica", 0, 1)
             self.source = SnapshotSource(lambda: {0: buffers}, self.run)
         else:
             config = agent_config(nodes=1)
@@ -52,7 +54,8 @@ class Pod:
             root = Path(str(storage.choose_incoming_dir(len(DATA))), "10")
             write_file(root / "model", DATA.decode())
             storage.add_part(describe_part(root, SAVE, is_automatic=True))
-            self.tier, self.replica = storage.get_tiers(0)[0], storage.get_replica_tiers(0)[0]
+            self.tier = storage.get_tiers(0)[0]
+            self.replica = storage.get_replica_tiers(0)[0]
             self.source = create_source(config, self.run, storage)
 
     def upload(self, *, is_needed: bool = True) -> None:

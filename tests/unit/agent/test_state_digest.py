@@ -35,7 +35,8 @@ class Loop:
         self.scheduler = SCHEDULES[schedule](self.optimizer)
         if self.scheduler is not None:
             state_digest.schedulers.add(self.scheduler)
-        self.step, self.rate = 0, rate
+        self.step = 0
+        self.rate = rate
         self.tracker = StateTracker(saved)
         self.tracker.may_mismatch = True
         self.comparison: Comparison | None = None
@@ -183,10 +184,12 @@ def test_models_that_are_frozen_in_turn_match() -> None:
                 loop.model.requires_grad_(loop is active)
             active.train(1)
 
-    critic, generator = Loop(), Loop(seed=1)
+    critic = Loop()
+    generator = Loop(seed=1)
     train_in_turn(critic, generator)
     state, digest = critic.save()
-    critic, generator = Loop(digest).load(state), Loop().load(generator.save()[0])
+    critic = Loop(digest).load(state)
+    generator = Loop().load(generator.save()[0])
     train_in_turn(critic, generator)
     assert generator.comparison == Comparison(StateVerdict.MATCH)
 

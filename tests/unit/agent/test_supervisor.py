@@ -109,7 +109,8 @@ def test_a_stop_waits_for_a_requested_save_and_then_gives_the_whole_grace_period
 ) -> None:
     directive = Directive(attempt=1, run=is_terminating, slot=0, stop=not is_terminating, save_seconds=save_seconds)
     local = SupervisorState(attempt=1, state=AgentState.RUNNING, started_attempt=1)
-    local, effects = supervisor.terminate(local, 0.0) if is_terminating else local, []
+    local = supervisor.terminate(local, 0.0) if is_terminating else local
+    effects = []
     for now in range(signal_seconds + 32):
         local, (effect,) = supervisor.step(local, directive, Facts(ranks_alive=1, stop_save=stop_save), now)
         effects.append(effect)

@@ -22,7 +22,9 @@ STORE = {"path": "s3://bucket/runs", "secretName": "keys"}
 
 class Project:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
-        self.monkeypatch, self.root, self.bucket = monkeypatch, directory / "My Project", directory / "bucket"
+        self.monkeypatch = monkeypatch
+        self.root = directory / "My Project"
+        self.bucket = directory / "bucket"
         write_files(self.root, {"train.py": "", "requirements.txt": "tqdm", ".env": "TOKEN=1"})
         self.bucket.mkdir()
         self.store = DirectoryStore(StoreConfig(bucket="", prefix="", directory=str(self.bucket)))

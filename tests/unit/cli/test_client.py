@@ -37,7 +37,8 @@ def serve_versions(monkeypatch: pytest.MonkeyPatch, *versions: Any) -> list[Any]
 
 
 def serve_jobs(**recordings: str) -> FakeApi:
-    api, jobs = FakeApi(responses("running")), []
+    api = FakeApi(responses("running"))
+    jobs = []
     for name, recording in recordings.items():
         job = copy.deepcopy(load_recording(recording)["job"])
         job["metadata"]["name"] = name
@@ -74,7 +75,8 @@ def test_job_file_is_applied_unchanged_except_for_the_task(monkeypatch: pytest.M
 
 
 def test_wait_outlasts_an_outage_and_a_stop_that_was_withdrawn(monkeypatch: pytest.MonkeyPatch) -> None:
-    running, complete = load_recording("running")["job"], load_recording("complete")["job"]
+    running = load_recording("running")["job"]
+    complete = load_recording("complete")["job"]
     resumed = copy.deepcopy(running)
     resumed["status"]["state"] = "Suspended"
     job = connect(monkeypatch, FakeApi(responses("running"))).get_job("tiny")
@@ -93,7 +95,8 @@ def test_wait_raises_typed_errors(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_metrics_are_the_samples_of_the_record(monkeypatch: pytest.MonkeyPatch) -> None:
-    api, samples = FakeApi(responses("running")), (Sample(time=1.0, step=10, loss=0.5),)
+    api = FakeApi(responses("running"))
+    samples = (Sample(time=1.0, step=10, loss=0.5),)
     job = connect(monkeypatch, api).get_job("tiny")
     assert job.metrics() == []
     metadata = api.responses[f"GET {TINY}"][1]["metadata"]

@@ -19,7 +19,8 @@ def list_controls(text: str) -> set[str]:
 
 
 def test_console_prints_only_its_own_colors() -> None:
-    console, table = create_console(file=(output := io.StringIO()), force_terminal=True), Table(ATTACK)
+    console = create_console(file=(output := io.StringIO()), force_terminal=True)
+    table = Table(ATTACK)
     table.add_row(Text(ATTACK, style="red"))
     console.print(ATTACK, table, Text.from_ansi(ATTACK))
     assert not list_controls(output.getvalue())

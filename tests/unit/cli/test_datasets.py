@@ -32,7 +32,9 @@ class Data(Project):
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
         super().__init__(monkeypatch, directory)
-        self.pod, self.counts, self.limits = directory / "pod", Counter[str](), dict[str, int]()
+        self.pod = directory / "pod"
+        self.counts = Counter[str]()
+        self.limits = dict[str, int]()
         sizes = {"a-empty": 0, "big.bin": 19_500, "big/empty": 0, "exact": 2 * CHUNK_BYTES, "z-empty": 0}
         sizes |= {f"small/{index:03}": 185 for index in range(100)}
         self.files = {name: random.Random(name).randbytes(size).hex()[:size] for name, size in sizes.items()}
@@ -205,7 +207,8 @@ def test_fine_tuning_job_names_local_files(data: Data) -> None:
     job["spec"]["training"]["eval"] = {"path": "owner/name"}
     write_files(data.root / "jobs", {"job.yaml": yaml.safe_dump(job), "chat.jsonl": "{}", "chat.jinja": "{{ x }}"})
     spec = data.plan("-f jobs/job.yaml")["spec"]
-    training, (entry,) = spec["training"], spec["datasets"]
+    training = spec["training"]
+    (entry,) = spec["datasets"]
     assert training["data"]["path"] == entry["path"] and entry["path"].endswith("/chat.jsonl")
     assert (training["data"]["chatTemplate"], training["eval"]["path"]) == ("{{ x }}", "owner/name")
     (data.root / "jobs/chat.jsonl").write_text("[]")

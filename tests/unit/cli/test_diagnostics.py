@@ -183,7 +183,8 @@ def store_file(tmp_path: Path, attempt: int, number: int, entry: dict[str, Any])
 def record_evidence(api: FakeApi) -> str:
     """Add the operator's record of the job's last failure, and return the request for it."""
     job = get_job(api)
-    metadata, failure = job["metadata"], job["status"]["failureHistory"][-1]
+    metadata = job["metadata"]
+    failure = job["status"]["failureHistory"][-1]
     evidence = records.Evidence(False, 1, output=(records.RankLines(1, ("Traceback", "ValueError: bad")),))
     failures = records.Failures((Incident(3, 0.0, failure, True, evidence),))
     record = records.build_record(metadata["namespace"], "tiny", metadata["uid"], records.RecordKind.FAILURES, failures)

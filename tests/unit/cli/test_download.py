@@ -93,7 +93,8 @@ class LocalStream:
     def __init__(self, workspace: Path, on_listed: Callable[[], None]) -> None:
         command = [sys.executable, *results.LIVE_COMMAND[1:], str(workspace)]
         self._process: Any = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        self._on_listed, self._requests = on_listed, 0
+        self._on_listed = on_listed
+        self._requests = 0
 
     def read(self, size_bytes: int) -> bytes:
         return bytes(self._process.stdout.read(size_bytes))
@@ -157,7 +158,8 @@ def test_hostile_names_and_links_are_left_out(tmp_path: Path) -> None:
 
 
 def test_existing_links_are_not_followed(tmp_path: Path) -> None:
-    outside, destination = tmp_path / "outside", tmp_path / "out"
+    outside = tmp_path / "outside"
+    destination = tmp_path / "out"
     outside.mkdir()
     destination.mkdir()
     (destination / "directory").symlink_to(outside)

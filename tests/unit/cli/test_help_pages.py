@@ -24,7 +24,8 @@ def test_help_page_has_valid_examples(page: str) -> None:
     assert list_examples(page), "add an example to help_pages.EXAMPLES"
     for example in list_examples(page):
         assert example in text and example.startswith(f"{PROGRAM} {page}")
-        command, words = ROOT, shlex.split(example.removeprefix(PROGRAM))
+        command = ROOT
+        words = shlex.split(example.removeprefix(PROGRAM))
         while hasattr(command, "commands"):
             command = command.commands[words.pop(0)]
         command.make_context(command.name, words)  # This parses the arguments without running the command.

@@ -80,7 +80,8 @@ def test_delete_says_what_stays(
     api = FakeApi(responses("running") | {f"DELETE {TINY}": (200, {})})
     job = api.responses[f"GET {TINY}"][1]
     job["metadata"]["namespace"] = "x"
-    job["spec"]["checkpoint"], job["metadata"]["annotations"] = checkpoint, {}
+    job["spec"]["checkpoint"] = checkpoint
+    job["metadata"]["annotations"] = {}
     monkeypatch.setattr(Cluster, "find_class", lambda _: JobClass("c", {"checkpoint": {"path": "s3://default"}}))
     output = run(monkeypatch, api, "delete", "tiny").output
     assert api.requests[-1][:2] == ("DELETE", TINY)
@@ -130,7 +131,8 @@ def test_empty_age_purges_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(("option", "suffix"), [("--new-run", r"-\d{8}-\d{6}"), ("--same-run", "")])
 def test_choice_after_other_settings_names_the_run(monkeypatch: pytest.MonkeyPatch, option: str, suffix: str) -> None:
-    api, runs = FakeApi(responses("running")), []
+    api = FakeApi(responses("running"))
+    runs = []
     update_status(api.responses[f"GET {TINY}"][1], state="Failed", reason="RunHasOtherSettings")
     monkeypatch.setattr("deepseekjob.cluster.kube.Cluster.set_run", lambda _cluster, _job, name: runs.append(name))
     assert run(monkeypatch, api, "restart", "tiny", option).exit_code == 0

@@ -33,8 +33,11 @@ class Container:
 
     def __init__(self, store: StoreConfig, incarnation: int, slot: int, boot: int) -> None:
         self.writer = writer = log._LogWriter()
-        writer.slot, writer.attempt, writer.backlog = slot, 1, log.Backlog()
-        writer._writer, writer._next = cast(Any, "none"), writer._next._replace(boot=boot)
+        writer.slot = slot
+        writer.attempt = 1
+        writer.backlog = log.Backlog()
+        writer._writer = cast(Any, "none")
+        writer._next = writer._next._replace(boot=boot)
         config = agent_config(store=store, job_uid="uid", incarnation=incarnation, archived_job=ArchivedJob(created=0))
         self.archive = archiver.Archiver(config, writer.backlog)._write_log
         self.output: list[str] = []
@@ -49,7 +52,8 @@ class Container:
 
 @dataclass
 class FakeCluster:
-    namespace, options = "x", ""
+    namespace = "x"
+    options = ""
 
     store: StoreConfig
     state: str | None = "Running"
@@ -180,7 +184,8 @@ def test_forbidden_log_access_is_reported(cluster: FakeCluster, monkeypatch: pyt
 
 
 def test_json_records_are_only_shown_on_request(cluster: FakeCluster) -> None:
-    record, custom = '{"kind": "step", "time": 1.5, "attempt": 1, "rank": 0, "step": 1}', '{"kind": "mine"}'
+    record = '{"kind": "step", "time": 1.5, "attempt": 1, "rank": 0, "step": 1}'
+    custom = '{"kind": "mine"}'
     cluster.start().print(f"[rank 0] {record}", f"[rank 0] {custom}")
     assert (cluster.read(), cluster.read(LogFilter(records=True))) == ([custom], [record])
 
@@ -209,7 +214,9 @@ def test_follow_has_no_gaps_or_duplicates(cluster: FakeCluster, end: str | None)
         missed.archive()
         last = Container(cluster.store, 2, 0, 1)
         last.print("[rank 0] 4")
-        cluster.next_incarnation, cluster.on_stream, cluster.pods = 3, finish, {2: [last]}
+        cluster.next_incarnation = 3
+        cluster.on_stream = finish
+        cluster.pods = {2: [last]}
         raise ApiUnreachableError("connection reset")
 
     def finish() -> None:

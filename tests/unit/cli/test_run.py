@@ -24,7 +24,8 @@ from tests.unit.cli.recordings import load_recording
 def test_job_is_created_with_its_snapshot(project: Project) -> None:
     result = project.run("--detach --nodes 2 --gpus 8 torchrun train.py --nodes 5 -e x")
     ((_, job),) = project.list_writes()
-    name, spec = job["metadata"]["name"], job["spec"]
+    name = job["metadata"]["name"]
+    spec = job["spec"]
     assert result.stdout == f"{name}\n" and name.startswith("my-project-") and ".env" in result.stderr
     assert job["metadata"]["labels"] == {"ciuic.io/watchdog": "true"}
     assert (spec["nodes"], spec["ranksPerNode"]) == (2, 8)
@@ -147,14 +148,16 @@ def test_any_directory_gives_a_valid_name(directory: str) -> None:
 
 
 def test_each_wait_is_described_once() -> None:
-    job, reporter = summarize_job(load_recording("starting")["job"], []), ProgressReporter("stop it")
+    job = summarize_job(load_recording("starting")["job"], [])
+    reporter = ProgressReporter("stop it")
     messages = ["Waiting for 2 pods.", "Waiting for 1 pods.", "Downloading the code.", "Installing requirements.txt."]
     texts = [reporter.describe_changes(job.model_copy(update={"message": text, "problem": None})) for text in messages]
     assert [text and text.partition(": ")[2] for text in texts] == [messages[0], None, *messages[2:]]
 
 
 def test_cause_of_each_restart_is_described_once() -> None:
-    job, reporter = summarize_job(load_recording("starting")["job"], []), ProgressReporter("stop it")
+    job = summarize_job(load_recording("starting")["job"], [])
+    reporter = ProgressReporter("stop it")
     reporter.describe_changes(job)
     for attempt in (1, 2):
         failure = Failure(reason="PodDeleted", cause="The pod was deleted.", at="2026-01-01T00:00:00Z", attempt=attempt)
@@ -170,7 +173,8 @@ def test_cpu_is_also_the_limit_only_if_a_quota_lacks_one(project: Project) -> No
     def plan_limits() -> Any:
         return project.plan("--cpu 100m -- true")["spec"].get("resources", {}).get("limits")
 
-    answers, namespace = project.api.responses, "GET /api/v1/namespaces/x"
+    answers = project.api.responses
+    namespace = "GET /api/v1/namespaces/x"
     answers[f"{namespace}/resourcequotas"] = (403, {})
     assert plan_limits() is None
     answers[f"{namespace}/resourcequotas"] = (200, {"items": [{"spec": {"hard": {"limits.cpu": "4"}}}]})
@@ -214,7 +218,8 @@ def test_value_in_place_of_a_name_is_not_repeated(project: Project, argument: st
     "command", ["--resume-args '$(CIUIC_RESUME_FROM)' -- python train.py", "-- python train.py '$(CIUIC_RESUME_FROM)'"]
 )
 def test_path_of_the_restored_checkpoint_needs_a_pattern(project: Project, command: str) -> None:
-    directory, pattern = "--checkpoint-directory out", "--checkpoint-pattern 'step-*'"
+    directory = "--checkpoint-directory out"
+    pattern = "--checkpoint-pattern 'step-*'"
     assert "stays empty" in project.run(f"--dry-run {directory} {command}").stderr
     assert "stays empty" not in project.run(f"--dry-run {directory} {pattern} {command}").stderr
     assert project.plan(f"{directory} {pattern} {command}")["spec"]["checkpoint"]["pattern"] == "step-*"

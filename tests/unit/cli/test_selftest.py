@@ -20,7 +20,8 @@ from tests.support.fakes.sample_cluster import make_lease
 class FakeCluster:
     """Runs a job that recovers immediately. `changes` overrides fields of its status."""
 
-    namespace, options = "team", ""
+    namespace = "team"
+    options = ""
 
     def __init__(self, changes: Json, gpus: Sequence[int] = (1, 1)) -> None:
         self.changes = changes

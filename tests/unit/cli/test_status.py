@@ -233,7 +233,8 @@ def test_status_shows_the_model_and_the_size_of_an_epoch() -> None:
 
 
 def test_truncated_pod_list_keeps_unhealthy_pods() -> None:
-    body, pod = load_recording("running")["job"], load_recording("running")["pods"][0]
+    body = load_recording("running")["job"]
+    pod = load_recording("running")["pods"][0]
     pods = []
     for slot in range(40):
         labels = pod["metadata"]["labels"] | {"ciuic.io/slot": str(slot)}
@@ -299,7 +300,8 @@ def test_durations_use_at_most_two_units(seconds: float, text: str) -> None:
 
 
 def test_pod_phase_uses_the_most_specific_reason() -> None:
-    body, pod = load_recording("running")["job"], load_recording("running")["pods"][0]
+    body = load_recording("running")["job"]
+    pod = load_recording("running")["pods"][0]
 
     def phase(metadata: dict[str, str] | None = None, **status: object) -> str:
         changed = {**pod, "metadata": {**pod["metadata"], **(metadata or {})}, "status": status or pod["status"]}

@@ -95,7 +95,8 @@ def list_deleted_pods(api: FakeApi) -> list[str]:
 
 
 def test_store_behind_a_pod_behaves_like_the_store(api: FakeApi, streams: list[LocalStream], tmp_path: Path) -> None:
-    large, prefix = bytes(range(256)) * 10_000, f"{VOLUME.prefix}/"
+    large = bytes(range(256)) * 10_000
+    prefix = f"{VOLUME.prefix}/"
     with open_run_store(Cluster(api, "x"), VOLUME) as store:
         store.upload(f"{prefix}a/large", io.BytesIO(large))
         store.upload(f"{prefix}a/short", io.BytesIO(b"short"))
@@ -173,7 +174,8 @@ def test_pod_of_the_job_serves_the_store_only_on_request(
         monkeypatch.setattr(Cluster, "execute", lambda *_: (0, "0:0"))
     elif obstacle == "no Secret":
         location = replace(location, path="s3://bucket")
-    open_stream, used = Cluster.open_stream, []
+    open_stream = Cluster.open_stream
+    used = []
 
     def record(cluster: Cluster, pod: str, *arguments: Any) -> object:
         used.append(pod)

@@ -112,7 +112,8 @@ async def test_new_job_with_the_same_name_starts_with_an_empty_history() -> None
 
 @pytest.mark.parametrize("steps_per_attempt", [7, 5000])
 def test_long_history_is_bounded_and_keeps_spikes(steps_per_attempt: int) -> None:
-    stored, noise = History(), random.Random(0)
+    stored = History()
+    noise = random.Random(0)
     for first in range(0, 20_000, 1000):
         samples = tuple(
             Sample(

@@ -100,7 +100,9 @@ async def test_unusable_claim_is_explained(job: Job, devices: dict[str, Any], te
 
 
 async def test_claims_are_read_only_when_pods_are_needed_and_survive_an_outage() -> None:
-    api, job, now = Api({"exactly": ask()}), make_claiming_job(), 0.0
+    api = Api({"exactly": ask()})
+    job = make_claiming_job()
+    now = 0.0
     cache = ClaimCache(api.get, lambda: now)
     assert await cache.observe(make_job(accelerator="nvidia"), lacks_pods=True) == NO_CLAIMS and not api.calls
     await cache.observe(job, lacks_pods=True)

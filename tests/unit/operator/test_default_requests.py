@@ -28,7 +28,8 @@ def make_job(resources: dict[str, Any] | None = None, pod: dict[str, Any] | None
 
 
 def read_requests(pod: dict[str, Any]) -> dict[str, str]:
-    (init,), (trainer,) = pod["spec"]["initContainers"], pod["spec"]["containers"]
+    (init,) = pod["spec"]["initContainers"]
+    (trainer,) = pod["spec"]["containers"]
     requests: dict[str, str] = trainer["resources"].get("requests", {})
     assert init["resources"].get("requests", {}) == requests
     return requests

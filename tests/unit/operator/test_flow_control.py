@@ -15,14 +15,16 @@ async def use(semaphore: FairSemaphore, tenant: str, served: list[str]) -> None:
 
 
 async def test_waiting_tenants_are_served_in_round_robin_order() -> None:
-    semaphore, served = FairSemaphore(1), list[str]()
+    semaphore = FairSemaphore(1)
+    served = list[str]()
     await asyncio.gather(*(use(semaphore, tenant, served) for tenant in "aaaabbc"))
     assert "".join(served) == "aabcaba"
 
 
 @pytest.mark.parametrize("before_release", [True, False])
 async def test_canceled_waiter_does_not_leak_a_permit(before_release: bool) -> None:
-    semaphore, served = FairSemaphore(1), list[str]()
+    semaphore = FairSemaphore(1)
+    served = list[str]()
     async with semaphore.acquire("a"):
         waiter = asyncio.create_task(use(semaphore, "b", served))
         await asyncio.sleep(0)

@@ -357,15 +357,19 @@ def test_failure_is_dated_by_the_earliest_fault() -> None:
 
 def test_status_stays_small_after_many_failures() -> None:
     scenario = make_trained_job()
-    step, now, attempt = 9, 100.0, 1
+    step = 9
+    now = 100.0
+    attempt = 1
     for _ in range(12):
         for _ in range(40):
-            step, now = step + 1, now + 100
+            step = step + 1
+            now = now + 100
             scenario.trains(now, step, attempt)
         scenario.fails(now, step, attempt)
         attempt += 1
         scenario.start_ranks(now + 5, attempt, step - 1, source=attempt - 1)
-        step, now = step - 1, now + 10
+        step = step - 1
+        now = now + 10
     text = scenario.status.model_dump_json(by_alias=True, exclude_none=True)
     assert len(scenario.status.failure_history) == 8 and len(text) < 11_000, f"{len(text)} bytes"
 

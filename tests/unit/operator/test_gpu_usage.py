@@ -14,7 +14,8 @@ from tests.support.builders import PODS, job, training_report, world
 from tests.unit.operator.planner.worlds import FAST_STEPS, diagnostics_requested
 from tests.unit.operator.straggler_scenario import Scenario, make_report
 
-IDLE, BUSY = GpuUsage(busy_percent=0, idle_seconds=9000), GpuUsage(busy_percent=100, busy_seconds=9000)
+IDLE = GpuUsage(busy_percent=0, idle_seconds=9000)
+BUSY = GpuUsage(busy_percent=100, busy_seconds=9000)
 TIMEOUT_SECONDS = 600
 
 

@@ -10,7 +10,8 @@ from tests.support.builders import job, pod, status, training_report, world
 
 
 def test_alert_is_resolved_only_by_a_faster_upload() -> None:
-    before, resolved = status(State.RUNNING), []
+    before = status(State.RUNNING)
+    resolved = []
     for size_bytes in (400, 0, 1):
         upload = replace(training_report(0).upload, size_bytes=size_bytes, bytes_per_second=1.0)
         current = world(

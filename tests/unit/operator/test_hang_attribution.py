@@ -229,7 +229,8 @@ def test_storage_wait_is_detected_while_other_ranks_wait_on_gpus() -> None:
 
 def test_collective_entered_by_all_ranks_is_ignored() -> None:
     """Its completion may never be recorded, so later collectives or stack traces decide."""
-    wait_frame, loops = "torch/distributed/distributed_c10d.py:7 wait", "team/train.py:9 busy_loop"
+    wait_frame = "torch/distributed/distributed_c10d.py:7 wait"
+    loops = "team/train.py:9 busy_loop"
     missing = find_suspect(
         (rank(0, call(2), call(8), at=wait_frame), rank(1, call(2), call(7, completed=True), at=wait_frame)), {}
     )

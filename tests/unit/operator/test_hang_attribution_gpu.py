@@ -15,7 +15,8 @@ from ciuic_agent.diagnostics.collect import select_for_report
 from ciuic_api.wire.messages import Collective, Stack
 from ciuic_operator.diagnosis.hang_attribution import find_suspect
 
-RANKS, SEEDS = 4, 25
+RANKS = 4
+SEEDS = 25
 Group = tuple[int, ...]
 WORLD: Group = tuple(range(RANKS))
 LAYOUTS: dict[str, dict[str, list[Group]]] = {
@@ -23,7 +24,8 @@ LAYOUTS: dict[str, dict[str, list[Group]]] = {
     "two groups of all": {"world": [WORLD], "clone": [WORLD]},
     "tensor and data parallel": {"world": [WORLD], "tensor": [(0, 1), (2, 3)], "data": [(0, 2), (1, 3)]},
 }
-RESULT, PRINTED = "result", "printed"
+RESULT = "result"
+PRINTED = "printed"
 """These instructions wait for all enqueued collectives: on every rank, or only on rank 0."""
 OPERATIONS = "all_reduce", "all_gather", "reduce_scatter"
 Call = tuple[str, Group, int]
@@ -71,7 +73,8 @@ def hang(seed: int, groups: dict[str, list[Group]], cause: str) -> tuple[int, li
     rng = random.Random(seed)
     lines = [*groups] * 4 + [RESULT, PRINTED]
     program = [(rng.choice(lines), rng.choice(OPERATIONS)) for _ in range(60)]
-    faulty_rank, fails_at = rng.randrange(RANKS), rng.choice([n for n in range(20, 50) if program[n][0] in groups])
+    faulty_rank = rng.randrange(RANKS)
+    fails_at = rng.choice([n for n in range(20, 50) if program[n][0] in groups])
     ranks = [Rank(number) for number in range(RANKS)]
     moved = True
     while moved:

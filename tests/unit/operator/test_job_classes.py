@@ -97,7 +97,8 @@ def test_later_annotation_cannot_move_the_store() -> None:
 
 
 def test_job_overrides_single_settings_and_keeps_the_others() -> None:
-    rdma, pool = {"mode": "HostNetwork"}, {"key": "pool", "operator": "Exists"}
+    rdma = {"mode": "HostNetwork"}
+    pool = {"key": "pool", "operator": "Exists"}
     settings = {
         "image": "shared",
         "network": {"interface": "eth0", "rdma": rdma},

@@ -96,7 +96,8 @@ def test_manifest_matches_golden_file(case: str) -> None:
 
 
 def test_spare_differs_only_in_metadata_and_anti_affinity() -> None:
-    spare, rank = build_rank_pod(job(), SPARE, 7, PLATFORM), build_rank_pod(job(), 1, 7, PLATFORM)
+    spare = build_rank_pod(job(), SPARE, 7, PLATFORM)
+    rank = build_rank_pod(job(), 1, 7, PLATFORM)
     assert spare["metadata"]["name"] == "tiny-spare-7" and spare["metadata"]["labels"]["ciuic.io/slot"] == "spare"
     (term,) = spare["spec"].pop("affinity")["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
     siblings = {"matchLabels": {"ciuic.io/job-uid": UID}}
@@ -222,7 +223,8 @@ def test_memory_tier_includes_peer_replicas() -> None:
 
 
 def test_merge_does_not_modify_its_inputs() -> None:
-    base, overrides = {"a": {"b": 1}, "list": [1]}, {"a": {"c": 2}, "list": [2]}
+    base = {"a": {"b": 1}, "list": [1]}
+    overrides = {"a": {"c": 2}, "list": [2]}
     assert merge_template(base, overrides) == {"a": {"b": 1, "c": 2}, "list": [2]}
     assert (base, overrides) == ({"a": {"b": 1}, "list": [1]}, {"a": {"c": 2}, "list": [2]})
 
@@ -368,7 +370,8 @@ def test_checkpoint_claim_is_listed_once_and_mounted(volumes: list[dict[str, Any
         "spec"
     ]
     (name,) = (volume["name"] for volume in spec["volumes"] if "persistentVolumeClaim" in volume)
-    trainer, path = spec["containers"][0], agent_config.STORE_VOLUME_PATH
+    trainer = spec["containers"][0]
+    path = agent_config.STORE_VOLUME_PATH
     assert {"name": name, "mountPath": path} in trainer["volumeMounts"]
     (config,) = (agent_config.decode(entry["value"]) for entry in trainer["env"] if entry["name"] == agent_config.ENV)
     assert config.store == agent_config.StoreConfig(bucket="shared", prefix="ckpts/a", directory=path, concurrency=5)

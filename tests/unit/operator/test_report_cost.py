@@ -25,7 +25,8 @@ from tests.support.attacks.reports import IDENTITY_FIELDS, REPORT_TYPE, Filler, 
 from tests.unit.operator.planner_cases.fixtures import stalled_rank
 
 PODS = int(os.environ.get("REPORT_COST_PODS", 6))
-CPU_SECONDS_PER_PASS, CPU_SECONDS_PER_MIB = 0.5, 1.0
+CPU_SECONDS_PER_PASS = 0.5
+CPU_SECONDS_PER_MIB = 1.0
 """These are about ten times the usual cost. Work that is quadratic in the reports exceeds them several times."""
 MEMORY_PER_REPORT_BYTE = 30
 INFLATED_FIELDS = sorted(

@@ -57,7 +57,8 @@ def test_finished_job_keeps_its_run() -> None:
 
 
 def test_job_that_may_not_take_the_run_over_holds_no_grant() -> None:
-    grants, owner = RunGrants(lambda: [FIRST, SECOND]), Owner(uid="far", cluster="other")
+    grants = RunGrants(lambda: [FIRST, SECOND])
+    owner = Owner(uid="far", cluster="other")
     grants.request(scanned(FIRST, owner=owner))
     assert grants.request(scanned(replace(SECOND, take_over="far"), owner=owner)) is None
 

@@ -17,7 +17,8 @@ from tests.unit.operator.straggler_scenario import Scenario, make_report
 
 def test_sustained_straggler_is_reported_once() -> None:
     scenario = Scenario()
-    normal, slow = make_report(0, 0.10, 0.11), make_report(1, 0.10, 0.18, load=2.3)
+    normal = make_report(0, 0.10, 0.11)
+    slow = make_report(1, 0.10, 0.18, load=2.3)
     scenario.at(0, normal, slow)
     scenario.at(SUSTAINED_SECONDS - 1, normal, slow)
     assert scenario.warning == ""
@@ -35,7 +36,8 @@ def test_sustained_straggler_is_reported_once() -> None:
 @pytest.mark.parametrize(("phase", "stalled_seconds"), [(Phase.STEP, 55.0), (Phase.EVAL, 0.0)], ids=["hang", "eval"])
 def test_warning_does_not_begin_without_steps(phase: Phase, stalled_seconds: float) -> None:
     scenario = Scenario(policy=ReplaceStragglers(after_seconds=60))
-    normal, slow = make_report(0, 1.0), make_report(1, 1.5)
+    normal = make_report(0, 1.0)
+    slow = make_report(1, 1.5)
     paused = RankState(rank=1, phase=phase, step=17, compute_seconds=1.5, stalled_seconds=stalled_seconds)
     scenario.at(0, normal, slow)
     scenario.at(SUSTAINED_SECONDS + 5, normal, training_report(1, ranks=(paused,)))
@@ -54,7 +56,8 @@ def test_straggler_is_cleared_below_the_recovery_ratio(times: float, stays: bool
 
 
 def test_slowdown_is_updated_without_a_new_event() -> None:
-    scenario, percentages = Scenario(), []
+    scenario = Scenario()
+    percentages = []
     for seconds, times in enumerate((1.4, 1.4, 1.5, 6.0, 6.3, 2.0)):
         plan = scenario.at(seconds * SUSTAINED_SECONDS, make_report(0, 1.0), make_report(1, times))
         assert scenario.status.slow_rank is not None
@@ -65,7 +68,8 @@ def test_slowdown_is_updated_without_a_new_event() -> None:
 
 def test_straggler_does_not_alternate_between_equally_slow_ranks() -> None:
     """The slowest rank changes with every report."""
-    scenario, names = Scenario(), set()
+    scenario = Scenario()
+    names = set()
     for seconds in range(0, 300, 10):
         more = 0.02 if seconds // 10 % 2 else 0.0
         scenario.at(seconds, make_report(0, 1.0, 1.0, 1.0, 1.0), make_report(1, 1.0, 1.0, 1.6 + more, 1.61))

@@ -13,7 +13,8 @@ FAST = PhaseTime(phase=Phase.STEP, count=700, p99_seconds=10)
 
 def learn_timeout(*timings: PhaseTime, script: bool = False, pods: int = 2) -> float:
     """Report one timing after another, and return the resulting step timeout in seconds."""
-    current, template = status(), job(command=["train"]) if script else job()
+    current = status()
+    template = job(command=["train"]) if script else job()
     for timing in timings:
         reports = {slot: training_report(slot, phase_times=(timing,)) for slot in range(pods)}
         observed = world(template, PODS, reports).with_status(current)

@@ -98,7 +98,8 @@ def test_verdicts_end_when_they_expire_or_their_node_is_deleted() -> None:
 
 
 def test_repeated_report_renews_only_an_older_unconfirmed_verdict() -> None:
-    recent, confirmed = make_verdict("a", age_seconds=5), make_verdict("b", age_seconds=600, confirmed_at=NOW)
+    recent = make_verdict("a", age_seconds=5)
+    confirmed = make_verdict("b", age_seconds=600, confirmed_at=NOW)
     record = make_record(recent, confirmed, make_verdict("c", age_seconds=600))
     assert set(add(record, *map(make_verdict, "abc"))) == {recent, confirmed, make_verdict("c")}
 

@@ -52,7 +52,9 @@ def test_schemes_take_turns_and_have_one_extra_job() -> None:
 
 
 def test_samples_of_other_code_are_replaced_and_do_not_count() -> None:
-    old, peer, new = build_sample("a", code_hash="old"), build_sample("b", code_hash="old"), build_sample("a")
+    old = build_sample("a", code_hash="old")
+    peer = build_sample("b", code_hash="old")
+    new = build_sample("a")
     incomplete = new.model_copy(update={"error": "a timeout"})
     assert add_sample([old, peer, incomplete], new) == [peer, incomplete, new]
     assert count_complete_samples([old, peer, incomplete, new], "a", "") == 1

@@ -57,7 +57,8 @@ class Programs:
     """The stand-ins, which record their arguments and the images that they receive."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.directory, self._monkeypatch = directory, monkeypatch
+        self.directory = directory
+        self._monkeypatch = monkeypatch
         (directory / "log").touch()
         for name in ("kubectl", "helm", "docker", "nerdctl", "kind", "minikube", "plugin"):
             (directory / name).write_text(STAND_IN)

@@ -55,7 +55,8 @@ def test_local_images_have_the_project_version() -> None:
 
 
 def test_packaged_chart_refers_to_the_pushed_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    log, engine = tmp_path / "commands.log", tmp_path / "engine"
+    log = tmp_path / "commands.log"
+    engine = tmp_path / "engine"
     engine.write_text(f'#!/bin/sh\necho "$@" >> {log}\n')
     engine.chmod(0o755)
     monkeypatch.setattr(release, "ENGINES", (str(engine),))
@@ -146,7 +147,8 @@ def manifest(tmp_path: Path) -> Path:
 
 
 def test_krew_manifest_describes_its_archive(manifest: Path) -> None:
-    plugin, archive = yaml.safe_load(manifest.read_text()), manifest.with_name("kubectl-deepseek-1.2.3.tar.gz")
+    plugin = yaml.safe_load(manifest.read_text())
+    archive = manifest.with_name("kubectl-deepseek-1.2.3.tar.gz")
     (platform,) = plugin["spec"]["platforms"]
     assert (plugin["metadata"]["name"], plugin["spec"]["version"]) == (manifest.stem, "v1.2.3")
     assert platform["uri"] == f"https://example.com/v1.2.3/{archive.name}"

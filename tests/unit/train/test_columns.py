@@ -10,8 +10,10 @@ from ciuic_trainer.preparation.conversation import Conversation, InvalidRecordEr
 from ciuic_trainer.preparation.examples import Completion, Example, Text, parse_example
 
 Json = dict[str, Any]
-ASK, REPLY = {"role": "user", "content": "q"}, {"role": "assistant", "content": "a"}
-SYSTEM, REASONED = {"role": "system", "content": "s"}, REPLY | {"reasoning_content": "r"}
+ASK = {"role": "user", "content": "q"}
+REPLY = {"role": "assistant", "content": "a"}
+SYSTEM = {"role": "system", "content": "s"}
+REASONED = REPLY | {"reasoning_content": "r"}
 
 
 def list_contents(example: Example) -> list[tuple[object, ...]]:

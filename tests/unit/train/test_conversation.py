@@ -8,7 +8,8 @@ import pytest
 from ciuic_trainer.preparation.conversation import InvalidRecordError, ToolCall, parse_conversation
 
 ADD = {"name": "add", "arguments": {"a": 1}}
-ASK, REPLY = {"role": "user", "content": "q"}, {"role": "assistant", "content": "a"}
+ASK = {"role": "user", "content": "q"}
+REPLY = {"role": "assistant", "content": "a"}
 
 
 def say(role: str, content: object, **fields: object) -> dict[str, Any]:

@@ -96,7 +96,8 @@ def test_few_shards_are_open_at_a_time(tmp_path: Path) -> None:
     manifest = Manifest(format=FORMAT, dtype=DTYPE, vocabulary_size=64, end_token=0, tokenizer_crc32=0, shards=shards)
     (tmp_path / MANIFEST).write_bytes(msgspec.json.encode(manifest))
     samples = TokenSplit([LocalFiles(tmp_path)], Split.TRAIN, 9)
-    order, descriptors = build_sample_order(samples.sizes, 1, Mixture()), Path("/proc/self/fd")
+    order = build_sample_order(samples.sizes, 1, Mixture())
+    descriptors = Path("/proc/self/fd")
     before = len([*descriptors.iterdir()])
     for position in range(len(samples)):
         read_batch(samples, order, position, 1)
@@ -123,7 +124,8 @@ def test_upcoming_shards_are_bounded_and_announced_early() -> None:
     shard_of = [shard for shard, size in enumerate(sizes) for _ in range(size)]
     before: tuple[int, ...] = ()
     for position in range(2 * sum(sizes)):
-        upcoming, shard = order.upcoming_shards(position), shard_of[order.sample(position)]
+        upcoming = order.upcoming_shards(position)
+        shard = shard_of[order.sample(position)]
         assert shard in upcoming[:WINDOW] and len(upcoming) <= 2 * WINDOW
         assert shard in before or not before
         before = upcoming

@@ -7,8 +7,10 @@ import pytest
 from ciuic_api.training.accumulation import Accumulation, compute_micro_steps
 from ciuic_trainer.optim.dynamic_accumulation import AccumulationState, GpuLoad, parse_query_values, update_accumulation
 
-IDLE, BUSY = GpuLoad(40, 50), GpuLoad(60, 50)
-FULL, LOW_MEMORY = GpuLoad(40, 19), GpuLoad(90, 4)
+IDLE = GpuLoad(40, 50)
+BUSY = GpuLoad(60, 50)
+FULL = GpuLoad(40, 19)
+LOW_MEMORY = GpuLoad(90, 4)
 DYNAMIC = Accumulation.model_validate(
     {"mode": "Dynamic", "prometheus": {"url": "http://prometheus:9090", "utilization": "x", "freeMemory": "y"}}
 )
@@ -29,7 +31,8 @@ DYNAMIC = Accumulation.model_validate(
     ],
 )
 def test_accumulation_follows_the_load(loads: list[GpuLoad], counts: list[int]) -> None:
-    state, actual = AccumulationState(), []
+    state = AccumulationState()
+    actual = []
     for load in loads:
         state = update_accumulation(state, load)
         actual.append(compute_micro_steps(4, DYNAMIC, 0, state.factor))

@@ -71,9 +71,13 @@ def test_spikes_can_be_turned_off() -> None:
 
 def test_normal_noise_is_not_a_spike() -> None:
     """A healthy run has a noisy, falling loss and log-normal gradient norms."""
-    rng, config, state, bad = random.Random(1), Guards(), GuardState(), 0
+    rng = random.Random(1)
+    config = Guards()
+    state = GuardState()
+    bad = 0
     for step in range(1, 1501):
-        loss, norm = 2 + 8 / (1 + step / 50) + rng.gauss(0, 0.05), rng.lognormvariate(0, 0.5)
+        loss = 2 + 8 / (1 + step / 50) + rng.gauss(0, 0.05)
+        norm = rng.lognormvariate(0, 0.5)
         verdict = classify_step(config, state, loss, norm)
         bad += verdict is not StepHealth.GOOD
         state = update_guard_state(config, state, step, 0, verdict, loss, norm, {})
@@ -81,7 +85,8 @@ def test_normal_noise_is_not_a_spike() -> None:
 
 
 def test_baseline_adapts_to_a_lasting_change() -> None:
-    state, verdicts = BASELINE, []
+    state = BASELINE
+    verdicts = []
     for step in range(8):
         verdicts.append(classify_step(CONFIG, state, 4.0, 1.0))
         state = update_guard_state(CONFIG, state, step, 0, verdicts[-1], 4.0, 1.0, {})
@@ -107,10 +112,12 @@ def test_non_finite_values_are_not_added_to_the_baseline() -> None:
 
 def collect_lr_factors(bad_steps: set[int], last: int) -> dict[int, float]:
     """Return the learning rate factor at each step where it changed."""
-    state, changes = GuardState(), {}
+    state = GuardState()
+    changes = {}
     for step in range(1, last + 1):
         verdict = StepHealth.GRADIENT_NOT_FINITE if step in bad_steps else StepHealth.GOOD
-        before, state = state, update_guard_state(Guards(spike_sigma=0), state, step, 0, verdict, 2.0, 1.0, {})
+        before = state
+        state = update_guard_state(Guards(spike_sigma=0), state, step, 0, verdict, 2.0, 1.0, {})
         if state.lr_factor != before.lr_factor:
             changes[step] = state.lr_factor
     return changes

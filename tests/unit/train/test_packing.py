@@ -58,10 +58,8 @@ def test_each_label_is_trained_once_within_the_limits(
     lengths: list[int], sizes: list[int], shares_rows: bool, has_fixed_shape: bool
 ) -> None:
     split = TokenSplit([Records(lengths)], Split.TRAIN, CAPACITY)
-    order, packer = (
-        build_sample_order(split.sizes, 0, Mixture()),
-        Packer(split, tuple(sizes), shares_rows, has_fixed_shape),
-    )
+    order = build_sample_order(split.sizes, 0, Mixture())
+    packer = Packer(split, tuple(sizes), shares_rows, has_fixed_shape)
     layout = packer.arrange(order, len(lengths), len(lengths))
     labels: list[tuple[int, int]] = []
     widths = [part.width for part in layout.list_micro_batches(0)]

@@ -86,7 +86,8 @@ def test_a_run_that_ends_during_the_warmup_is_reported(fields: dict[str, Any], s
 @pytest.mark.parametrize(("records", "sizes"), [(100, [32, 32, 32, 4]), (64, [32, 32]), (5, [5])])
 def test_an_epoch_of_records_ends_with_a_step(records: int, sizes: list[int]) -> None:
     """TRL and LLaMA-Factory take the same steps. A resume at any of them finds the same total."""
-    epoch, trained = Epoch(records, has_records=True), 0
+    epoch = Epoch(records, has_records=True)
+    trained = 0
     for step, size in enumerate(3 * sizes):
         total = count_total_steps(
             Training(epochs=3), epoch, micro_step_samples=32, completed_steps=step, trained_samples=trained

@@ -95,7 +95,8 @@ def write_compressed(path: Path, codec: str, content: bytes) -> None:
 
 
 def test_all_file_formats_give_the_same_tokens(tmp_path: Path) -> None:
-    plain, records = lines_file(tmp_path / "a.jsonl"), [{"text": text} for text in TEXTS]
+    plain = lines_file(tmp_path / "a.jsonl")
+    records = [{"text": text} for text in TEXTS]
     expected = tokenize([plain], tmp_path / "expected", OPTIONS)
     write_compressed(tmp_path / "a.jsonl.gz", "gzip", plain.read_bytes())
     write_compressed(tmp_path / "a.zst", "zstd", plain.read_bytes())

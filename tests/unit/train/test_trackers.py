@@ -136,7 +136,9 @@ def test_tensorboard_metrics_round_trip(tmp_path: Path) -> None:
     assert version[3] == b"brain.Event:2"
     read = {}
     for event in events:
-        timestamp, step, summary = event[1], event[2], event[5]
+        timestamp = event[1]
+        step = event[2]
+        summary = event[5]
         assert isinstance(timestamp, bytes) and isinstance(summary, bytes)
         assert struct.unpack("<d", timestamp)[0] == pytest.approx(time.time(), abs=60)
         for _, value in parse_message(summary):

@@ -29,7 +29,8 @@ from tests.vm.guest.shell import TIMEOUT_SECONDS, require_guest, run, wait_until
 
 MIB = 2**20
 THP = Path("/sys/kernel/mm/transparent_hugepage")
-PR_CAPBSET_DROP, CAP_IPC_LOCK = 24, 14
+PR_CAPBSET_DROP = 24
+CAP_IPC_LOCK = 14
 CONFIG = AgentConfig(
     namespace="default", job="vm", job_uid="uid", cluster="vm", incarnation=0, nodes=2, ranks_per_node=1,
     accelerator="nvidia", server_url="", command=(sys.executable,), rdma=True,

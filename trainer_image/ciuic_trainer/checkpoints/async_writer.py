@@ -71,7 +71,9 @@ class BackgroundTask:
         if self._thread is None:
             return
         self._thread.join()
-        self._thread, error, self._error = None, self._error, None
+        self._thread = None
+        error = self._error
+        self._error = None
         if error is not None:
             raise error
 
@@ -146,7 +148,8 @@ class MappedBuffers:
         """Fault in the pages without changing them. Small calls without the GIL keep the other threads running."""
         madvise = ctypes.CDLL(None).madvise
         for start in range(0, area.numel(), _POPULATE_BYTES):
-            address, size_bytes = area.data_ptr() + start, min(_POPULATE_BYTES, area.numel() - start)
+            address = area.data_ptr() + start
+            size_bytes = min(_POPULATE_BYTES, area.numel() - start)
             if self._is_exiting or madvise(ctypes.c_void_p(address), ctypes.c_size_t(size_bytes), _MADV_POPULATE_WRITE):
                 return  # Before Linux 5.14, the first copy faults the pages in.
 
@@ -330,7 +333,8 @@ class SnapshotWriter:
         If any rank fails, all return 0 and training continues. A `final` upload is retried, and then raises
         ResourceError.
         """
-        checkpoint, layout = CheckpointId(step, self._env.attempt), self._layout(state, step)
+        checkpoint = CheckpointId(step, self._env.attempt)
+        layout = self._layout(state, step)
         problem = self._try_upload(checkpoint, layout, state)
         deadline = time.monotonic() + FINAL_UPLOAD_SECONDS
         while problem and final:
@@ -352,11 +356,14 @@ class SnapshotWriter:
 
     def _try_upload(self, checkpoint: CheckpointId, layout: ShardLayout, state: Snapshot) -> str | None:
         """Wait for the uploads of all ranks, and return the problem if any has failed."""
-        run, parts, problem = StoredRun(self._env), 0, None
+        run = StoredRun(self._env)
+        parts = 0
+        problem = None
         with ThreadPoolExecutor(1, "upload") as thread:
             upload = thread.submit(run.upload_shard, checkpoint, layout, state)
             while not self.all_ranks_agree(not wait([upload], timeout=1).not_done):
-                previous, parts = parts, run.parts_uploaded
+                previous = parts
+                parts = run.parts_uploaded
                 if not self.all_ranks_agree(parts == previous):  # No rank hangs while any upload advances.
                     progress.heartbeat()
         try:

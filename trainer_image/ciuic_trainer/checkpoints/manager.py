@@ -151,7 +151,8 @@ class CheckpointManager:
         upload = scheduled or self.is_new_best(train)
         pending = self._writer.reserve(train.step, final=final, stopping=stopping, upload=upload)
         if pending is not None and pending.persist:
-            self._was_last_upload_unscheduled, self._is_upload_postponed = not scheduled, False
+            self._was_last_upload_unscheduled = not scheduled
+            self._is_upload_postponed = False
         elif scheduled and may_postpone:
             self._is_upload_postponed = True  # Saving the best checkpoint must not lengthen the interval.
         if pending is None:
@@ -195,7 +196,8 @@ def has_best_loss(train: TrainState) -> bool:
 
 def update_best_checkpoint(train: TrainState, checkpoint: CheckpointId) -> None:
     if has_best_loss(train):
-        train.best_checkpoint, train.best_checkpoint_loss = checkpoint, train.eval_loss
+        train.best_checkpoint = checkpoint
+        train.best_checkpoint_loss = train.eval_loss
 
 
 def _elapsed_milliseconds(started: float) -> float:

@@ -91,7 +91,8 @@ def restore_engine(shard: ShardCursor, engine: Engine, device: Device) -> None:
     engine.load_counters(state["engine"])
     if generators:
         restore_rng_state(state["rng"], others, device)
-    restored, saved = compute_state_digests(engine), state["digests"]
+    restored = compute_state_digests(engine)
+    saved = state["digests"]
     if reduce_digests(restored, device.torch) != reduce_digests(saved, device.torch):
         if restored == saved:  # Only ranks with a damaged shard report it, so that no healthy node is blamed.
             raise PeerDamagedError("the checkpoint shard of another rank differs from what was saved")
@@ -114,8 +115,10 @@ def _plan_partitions(shard: ShardHeader, engine: Engine) -> dict[str, list[torch
 
     There are several if the sub-groups differ.
     """
-    current, saved = _layout(engine), shard.state["layout"]
-    shapes, saved_shapes = dict(chain(*current)), dict(chain(*saved))
+    current = _layout(engine)
+    saved = shard.state["layout"]
+    shapes = dict(chain(*current))
+    saved_shapes = dict(chain(*saved))
     if differing := sorted(name for name in {*shapes, *saved_shapes} if shapes.get(name) != saved_shapes.get(name)):
         raise RestoreError(
             f"the checkpoint belongs to a different model: {differing[0]} has shape {saved_shapes.get(differing[0])} in"
@@ -168,7 +171,8 @@ def compute_state_digests(engine: Engine, kinds: Sequence[str] = PARTITIONED) ->
     tensors = _partitioned_tensors(engine)
     totals = dict.fromkeys(kinds, 0)
     for index, group in enumerate(engine.sub_groups()):
-        segments, offset = [], 0
+        segments = []
+        offset = 0
         for name, parameter in group.parameters.items():
             start, length = partition_range(parameter)
             segments.append(Segment(name, offset, start, length))
@@ -204,7 +208,8 @@ def restore_rng_state(state: dict[str, Any], tensors: dict[str, bytes], device: 
 
 def _read_into(shard: ShardCursor, target: torch.Tensor) -> None:
     """Fill a flat tensor with the next bytes of a shard."""
-    raw, offset = target.view(torch.uint8), 0
+    raw = target.view(torch.uint8)
+    offset = 0
     for piece in shard.read(len(raw)):
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "The given buffer is not writable")

@@ -66,7 +66,8 @@ class StoredRun:
             block = bytearray(len(part))
             target = torch.frombuffer(block, dtype=torch.uint8)
             for tensor, offset in zip(tensors, offsets, strict=False):
-                start, stop = max(part.start, offset), min(part.stop, offset + len(tensor))
+                start = max(part.start, offset)
+                stop = min(part.stop, offset + len(tensor))
                 if start < stop:
                     target[start - part.start : stop - part.start].copy_(tensor[start - offset : stop - offset])
             return memoryview(block)

@@ -110,7 +110,8 @@ def _write_export(options: argparse.Namespace, run: CheckpointRepository, manife
         raise ExportError("the run did not use training.lora; remove --adapter")
     if options.adapter and (options.dtype == "fp8" or model.config is not None):
         raise ExportError("an adapter can have neither --dtype=fp8 nor the changes of model.config; remove --adapter")
-    origin, model = model.pretrained, model.model_copy(update={"pretrained": options.pretrained or model.pretrained})
+    origin = model.pretrained
+    model = model.model_copy(update={"pretrained": options.pretrained or model.pretrained})
     metadata = read_run_metadata(run, manifest)
     with tempfile.TemporaryDirectory(prefix=".", dir=staging) as scratch:
         try:
@@ -127,7 +128,8 @@ def _write_export(options: argparse.Namespace, run: CheckpointRepository, manife
         provenance = {"run": options.run, "step": manifest.checkpoint.step, "pretrained": origin}
         provenance["revision"] = metadata.pretrained_revision or revision
         weights = list(list_weights(shard, torch.float32 if lora else description.dtype))
-        source, shapes = None, {weight.name: weight.shape for weight in weights}
+        source = None
+        shapes = {weight.name: weight.shape for weight in weights}
         if model.pretrained and pretrained and not options.adapter and (lora or description.needs_source(shapes)):
             source = open_source_weights(options, model.pretrained, pretrained)
             _verify_source(source, description, shapes.keys(), metadata.frozen_digest)

@@ -110,7 +110,8 @@ def _train_tokenizer(files: Sequence[RawFile], options: Options, on_read: OnRead
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run `ciuic-tokenize` with the given arguments, or with `sys.argv` by default."""
     settings = vars(_parse_arguments(arguments))
-    paths, is_preview = settings.pop("paths"), settings.pop("preview")
+    paths = settings.pop("paths")
+    is_preview = settings.pop("preview")
     try:
         options = _download_tokenizer(Options(**settings))
         if is_preview:

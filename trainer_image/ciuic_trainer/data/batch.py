@@ -10,7 +10,8 @@ import torch
 from .dataset import DOCUMENT_START, NO_LOSS, TOKEN_MASK
 
 IGNORED_LABEL = -100
-MIN_DOCUMENTS, MIN_DOCUMENT_TOKENS = 8, 512
+MIN_DOCUMENTS = 8
+MIN_DOCUMENT_TOKENS = 512
 """Smaller shapes of variable-length attention are rounded up to these."""
 MAX_SELECTED_FRACTION = 0.9
 """If more tokens than this have a label, selecting them for the output head gains too little."""
@@ -94,11 +95,13 @@ class Batch(NamedTuple):
             if end_token is None:
                 return batch
             return batch._replace(position_ids=compute_position_ids(batch.input_ids, end_token))
-        inputs, targets = samples[:, :-1], samples[:, 1:]
+        inputs = samples[:, :-1]
+        targets = samples[:, 1:]
         labels = np.where(targets & NO_LOSS, IGNORED_LABEL, targets & TOKEN_MASK)
         indices = np.arange(inputs.shape[1])
         positions = indices - np.maximum.accumulate(np.where(inputs & DOCUMENT_START, indices, 0), axis=1)
-        input_ids, padding = torch.from_numpy(inputs & TOKEN_MASK), torch.from_numpy(_find_padding(samples))
+        input_ids = torch.from_numpy(inputs & TOKEN_MASK)
+        padding = torch.from_numpy(_find_padding(samples))
         return cls(input_ids, torch.from_numpy(labels), torch.from_numpy(positions), padding)
 
     def move(self, copy: Callable[[torch.Tensor], torch.Tensor]) -> "Batch":

@@ -44,7 +44,8 @@ class BatchSplit:
         if self.samples % sum(sizes) == 0:
             first = cursor + micro_step * sum(sizes) + sum(sizes[:rank])
             return range(first, first + sizes[rank])
-        batches, index = self.micro_steps * len(sizes), micro_step * len(sizes) + rank
+        batches = self.micro_steps * len(sizes)
+        index = micro_step * len(sizes) + rank
         size, larger = divmod(self.samples, batches)
         # Stragglers are detected by timing the first micro-step, so its micro-batches must be equal.
         first_larger = 0 if larger >= len(sizes) else batches - larger

@@ -114,7 +114,8 @@ class ShardCache:
 
     def _make_room(self, size_bytes: int, *, is_awaited: bool) -> None:
         """Evict shards until the `.part` file of this size can be filled. Raises CacheFullError."""
-        entries, used_bytes = [], 0
+        entries = []
+        used_bytes = 0
         for path in self._directory.iterdir():
             with suppress(FileNotFoundError):
                 status = path.stat()

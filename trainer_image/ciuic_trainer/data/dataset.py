@@ -34,7 +34,9 @@ NO_LOSS = 1 << 31
 DOCUMENT_START = 1 << 30
 TOKEN_MASK = DOCUMENT_START - 1
 MANIFEST = "manifest.json"
-TOKENIZER, TOKENIZER_CONFIG, CHAT_TEMPLATE = "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"
+TOKENIZER = "tokenizer.json"
+TOKENIZER_CONFIG = "tokenizer_config.json"
+CHAT_TEMPLATE = "chat_template.jinja"
 TOKENIZER_FILES = (
     *(TOKENIZER, TOKENIZER_CONFIG, CHAT_TEMPLATE, "special_tokens_map.json", "added_tokens.json"),
     *("vocab.json", "vocab.txt", "merges.txt", "tokenizer.model"),
@@ -153,7 +155,8 @@ def _index_shards(files: TokenFiles, split: Split, length: int, overlong: Overlo
         yield from (_IndexedShard(files, s, (s.tokens - 1) // length) for s in manifest.shards if s.split == split)
         return
     files.prefetch(split, [manifest.record_index])
-    index, end = files.tokens(manifest.record_index).view(RECORD_DTYPE), 0
+    index = files.tokens(manifest.record_index).view(RECORD_DTYPE)
+    end = 0
     for shard in manifest.shards:
         end += shard.records
         if shard.split == split:
@@ -211,7 +214,8 @@ class TokenSplit:
         index = self.find_shard(sample)
         number = sample - self._starts[index]
         files, shard, _, records = self._shards[index]
-        tokens, end_token = files.tokens(shard), files.manifest.end_token
+        tokens = files.tokens(shard)
+        end_token = files.manifest.end_token
         if records is not None:
             return tokens[records.starts[number] :][: records.lengths[number]]
         tokens = tokens[number * self.length : (number + 1) * self.length + 1]

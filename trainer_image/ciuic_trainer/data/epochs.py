@@ -40,7 +40,8 @@ def count_total_steps(
         return training.get_steps()
     # In floating point, 1.1 epochs of 100 samples would need 111 samples.
     total_samples = math.ceil(Fraction(str(training.epochs)) * epoch.samples)
-    step, accumulation = completed_steps, training.accumulation
+    step = completed_steps
+    accumulation = training.accumulation
     while trained_samples < total_samples:
         batch_size = micro_step_samples * compute_micro_steps(training.get_micro_steps(), accumulation, step)
         stage_ends = [stage.from_step - step for stage in accumulation.stages if stage.from_step > step]
@@ -53,7 +54,8 @@ def count_total_steps(
 
 def describe_short_run(training: Training) -> str | None:
     """Return a warning if training ends before the warmup does."""
-    steps, warmup = training.get_steps(), training.learning_rate.warmup_steps
+    steps = training.get_steps()
+    warmup = training.learning_rate.warmup_steps
     if training.deepspeed_config().settings.scheduler.type is not None:
         warmup = max(2, warmup) + 1  # DeepSpeed's schedulers start late, with two steps at the lowest rate.
     if steps >= warmup:

@@ -79,7 +79,8 @@ class Packer:
         return Batch.from_samples(tokens, flagged=self.split.flagged or not rows, end_token=self.split.end_token)
 
     def _arrange_text(self, cursor: int, samples: int) -> StepLayout:
-        shares, length = BatchSplit(samples, self.rank_batch_sizes), self.split.length
+        shares = BatchSplit(samples, self.rank_batch_sizes)
+        length = self.split.length
 
         def list_micro_batches(rank: int) -> list[MicroBatch]:
             parts = (shares.get_positions(cursor, micro_step, rank) for micro_step in range(shares.micro_steps))
@@ -88,7 +89,8 @@ class Packer:
         return StepLayout(list_micro_batches, samples * length, samples * length)
 
     def _pack(self, lengths: Mapping[int, int]) -> list[list[MicroBatch]]:
-        sizes, capacity = self.rank_batch_sizes, self.split.length
+        sizes = self.rank_batch_sizes
+        capacity = self.split.length
         # Rows are dealt to the ranks in turn. A faster rank has more turns in a round.
         divisor = math.gcd(*sizes)
         turns = [rank for rank, size in enumerate(sizes) for _ in range(size // divisor)]

@@ -44,7 +44,8 @@ def select_records(index: npt.NDArray[np.void], capacity: int, overlong: Overlon
 
 def describe_overlong_records(shards: Sequence[ShardRecords], capacity: int) -> str | None:
     """Return a warning for the user, or None if all records fit."""
-    truncated, skipped = sum(shard.truncated for shard in shards), sum(shard.skipped for shard in shards)
+    truncated = sum(shard.truncated for shard in shards)
+    skipped = sum(shard.skipped for shard in shards)
     if not truncated and not skipped:
         return None
     total = skipped + sum(map(len, shards))

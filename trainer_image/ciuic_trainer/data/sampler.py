@@ -67,7 +67,8 @@ class Permutation:
 
     def _feistel(self, numbers: Numbers, half_bits: np.uint64) -> Numbers:
         mask = (np.uint64(1) << half_bits) - np.uint64(1)
-        left, right = numbers >> half_bits, numbers & mask
+        left = numbers >> half_bits
+        right = numbers & mask
         for key in self._keys:
             left, right = right, left ^ (_mix(right ^ key) & mask)
         return left << half_bits | right
@@ -147,7 +148,8 @@ class SourceSampler:
 
     def _build_windows(self, epoch: int) -> list[Window]:
         key = self._seed << 32 | epoch
-        windows, first = [], 0
+        windows = []
+        first = 0
         for number, shards in enumerate(self._group_shards(key)):
             ends = tuple(itertools.accumulate(self._sizes[shard] for shard in shards))
             windows.append(Window(first, tuple(shards), ends, Permutation(ends[-1], key + number * _STRIDE)))
@@ -156,7 +158,8 @@ class SourceSampler:
 
     def _group_shards(self, key: int) -> list[list[int]]:
         """Return the sorted shard indices of each window."""
-        total, width = self.shards, self._window_shards
+        total = self.shards
+        width = self._window_shards
         # Each row is one part of the dataset, and each column is a window. The last rows may be incomplete.
         grid = shuffle_rows(rows=width, columns=-(-total // width), key=key)
         return [column[column < total].tolist() for column in grid.T]
@@ -189,7 +192,8 @@ class SampleOrder:
 
     def sample(self, position: int) -> int:
         source, position = self.mixture.locate(position)
-        sampler, offset = self.samplers[source], self._starts[source]
+        sampler = self.samplers[source]
+        offset = self._starts[source]
         epoch, index = divmod(position, sampler.size)
         for _ in range(sampler.size):
             sample = offset + sampler.sample(epoch, index)

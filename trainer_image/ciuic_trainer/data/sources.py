@@ -26,7 +26,8 @@ FIELD = "training.data.path"
 
 def require_compatible_sources(sources: Sequence[TokenFiles], model: Model) -> None:
     """Raise ConfigurationError unless all sources share a tokenizer that fits the model's vocabulary."""
-    first, vocabulary_size = sources[0], model.dimensions().vocabulary_size
+    first = sources[0]
+    vocabulary_size = model.dimensions().vocabulary_size
     for files in sources:
         if model.pretrained is not None:
             # A published tokenizer can have more tokens than its model, such as the image token of Gemma 3.
@@ -143,7 +144,8 @@ class RemoteFiles:
             self._expectation_changed.set()
 
     def _locate(self, shard: TokenShard) -> RemoteShard:
-        key, size_bytes = self._folder.prefix + shard.file, 4 * shard.tokens
+        key = self._folder.prefix + shard.file
+        size_bytes = 4 * shard.tokens
 
         def download() -> Iterator[bytes]:
             starts = range(0, size_bytes, PART_BYTES)

@@ -165,7 +165,8 @@ class Engine:
         from deepspeed.runtime.utils import combine_grad_norm_groups
 
         zero = self._zero
-        original_get_norm_groups, original_check_overflow = zero._get_norm_groups, zero.check_overflow
+        original_get_norm_groups = zero._get_norm_groups
+        original_check_overflow = zero.check_overflow
 
         def get_norm_groups() -> list[torch.Tensor]:
             groups: list[torch.Tensor] = original_get_norm_groups()
@@ -364,7 +365,8 @@ def relocate_optimizer_tensors(move: TensorFunction) -> Iterator[None]:
     """
     from deepspeed.runtime.zero.stage3 import DeepSpeedZeroOptimizer_Stage3 as Optimizer
 
-    create, initialize = Optimizer._create_fp32_partitions, Optimizer.initialize_optimizer_states
+    create = Optimizer._create_fp32_partitions
+    initialize = Optimizer.initialize_optimizer_states
 
     def create_and_move(optimizer: Optimizer) -> None:
         create(optimizer)

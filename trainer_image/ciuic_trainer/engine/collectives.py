@@ -21,7 +21,8 @@ def reduce_scatter_coalesced(tensors: list[torch.Tensor], group: Any = None) -> 
     """Average tensors over the ranks in one collective, and return this rank's flat, unpadded partition of each."""
     from deepspeed import comm
 
-    rank, ranks = comm.get_rank(group), comm.get_world_size(group)
+    rank = comm.get_rank(group)
+    ranks = comm.get_world_size(group)
     sizes = [-(-tensor.numel() // ranks) for tensor in tensors]
     if len(tensors) == 1 and tensors[0].numel() % ranks == 0:
         rows = tensors[0].view(ranks, -1)

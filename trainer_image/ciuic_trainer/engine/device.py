@@ -83,7 +83,8 @@ class Device:
             self.module.empty_cache()
 
 
-BF16_CAPABILITY, FP8_CAPABILITY = (8, 0), (8, 9)
+BF16_CAPABILITY = (8, 0)
+FP8_CAPABILITY = (8, 9)
 
 
 def gather_from_ranks(tensor: torch.Tensor) -> list[torch.Tensor]:

@@ -19,7 +19,8 @@ ADAPTER_FILE = "adapter_model.safetensors"
 
 def _pair_adapters(weights: Sequence[Weight]) -> dict[str, tuple[Weight, Weight]]:
     """Return the matrices A and B of each adapted layer."""
-    by_name, pairs = {weight.name: weight for weight in weights}, {}
+    by_name = {weight.name: weight for weight in weights}
+    pairs = {}
     for layer in dict.fromkeys(filter(None, map(find_adapted_layer, by_name))):
         first, second = name_adapter_parameters(layer)
         pairs[layer] = by_name[first], by_name[second]
@@ -30,12 +31,14 @@ def merge_adapters(weights: Sequence[Weight], lora: Lora, dtype: torch.dtype) ->
     """Replace the fp32 adapters among `weights` with the updates alpha / rank * B A to the weights of their layers."""
 
     def multiply(down: Weight, up: Weight) -> torch.Tensor:
-        first, second = down.load().view(down.shape), up.load().view(up.shape)
+        first = down.load().view(down.shape)
+        second = up.load().view(up.shape)
         return (second @ first).mul_(lora.get_alpha() / lora.rank)
 
     updates = []
     for layer, (down, up) in _pair_adapters(weights).items():
-        load, skip = partial(multiply, down, up), partial(_skip, (down, up))
+        load = partial(multiply, down, up)
+        skip = partial(_skip, (down, up))
         updates.append(Weight(f"{layer}.weight", (up.shape[0], down.shape[1]), dtype, load, skip, is_update=True))
     return updates + [weight for weight in weights if find_adapted_layer(weight.name) is None]
 

@@ -59,12 +59,17 @@ class CompletionExport:
 
     def run(self, engine: Engine, step: int, device: Device, log: Log) -> None:
         """Write the model. All ranks must call this. Raises ConfigurationError if the destination cannot be written."""
-        export, pretrained = self._training.export, self._pretrained
+        export = self._training.export
+        pretrained = self._pretrained
         if export is None:
             return
-        model, directory, revision = self._training.model, None, None
+        model = self._training.model
+        directory = None
+        revision = None
         if pretrained is not None:
-            model, directory, revision = pretrained.spec, pretrained.directory, pretrained.revision
+            model = pretrained.spec
+            directory = pretrained.directory
+            revision = pretrained.revision
         description = describe_model(model, self._training.get_sequence_length(), directory, export.dtype)
         lora = self._training.lora
         weights = list(_list_weights(engine, torch.float32 if lora else description.dtype, device))
@@ -77,7 +82,8 @@ class CompletionExport:
         digest = reduce_digests(compute_state_digests(engine, ("parameters",)), device.torch)["parameters"]
         provenance = {"job": env.job, "step": step, "pretrained": model.pretrained, "digest": f"{digest:016x}"}
         provenance["revision"] = revision
-        source, is_adapter = None, export.format is ExportFormat.ADAPTER
+        source = None
+        is_adapter = export.format is ExportFormat.ADAPTER
         shapes = {weight.name: weight.shape for weight in weights}
         if pretrained is not None and not is_adapter and (lora or description.needs_source(shapes)):
             source = pretrained.open_weights()
@@ -120,7 +126,8 @@ class CompletionExport:
             )
 
     def _add_data_tokenizer(self, description: Description, log: Log) -> None:
-        path, end_token = self._data.first_directory, self._data.sources[0].manifest.end_token
+        path = self._data.first_directory
+        end_token = self._data.sources[0].manifest.end_token
         if not description.use_data_tokenizer(open_folder(path, self._env, "training.data"), end_token):
             log.info(f"the export has no tokenizer, because {path} has none")
 

@@ -148,7 +148,8 @@ def describe_model(
     source_names = trained = built = None
     if pretrained is None:
         trained = build_transformers_config(model, sequence_length)
-        config, files = _build_new_config(trained), {}
+        config = _build_new_config(trained)
+        files = {}
     else:
         stored = read_stored_config(model.pretrained, pretrained)
         if is_built_in(stored["model_type"]):
@@ -190,7 +191,8 @@ def _build_new_config(config: Any) -> dict[str, Any]:
     config.bos_token_id = config.eos_token_id = config.pad_token_id = None
     if isinstance(config, DeepseekV3Config):
         # transformers ignores these fields, but without them vLLM would ignore the router biases.
-        config.topk_method, config.scoring_func = "noaux_tc", "sigmoid"
+        config.topk_method = "noaux_tc"
+        config.scoring_func = "sigmoid"
     fields: dict[str, Any] = json.loads(config.to_json_string())
     fields |= {name: False for name in _TRAINING_ONLY_FIELDS if name in fields}
     return fields | _convert_rope_parameters(fields.get("rope_parameters") or {})

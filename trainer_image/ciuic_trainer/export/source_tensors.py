@@ -22,7 +22,8 @@ from ciuic_trainer.storage import ObjectRange
 
 from .description import Description
 
-FP8, PACKED_FP4 = torch.float8_e4m3fn, torch.int8
+FP8 = torch.float8_e4m3fn
+PACKED_FP4 = torch.int8
 STORED_DTYPES = {
     **{"F64": torch.float64, "F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16},
     **{"I64": torch.int64, "I32": torch.int32, "I16": torch.int16, "I8": torch.int8, "U8": torch.uint8},
@@ -161,7 +162,8 @@ def _describe_trained(
             if part.name not in scales:
                 continue
             scale = scales[part.name]
-            matrix, dtype = tensors[part.name], stored[scale].dtype
+            matrix = tensors[part.name]
+            dtype = stored[scale].dtype
             if stored[part.name].dtype == PACKED_FP4:
                 tensors[part.name], tensors[scale] = quantize_fp4(matrix, dtype)
             else:
@@ -178,7 +180,8 @@ def _describe_untrained(name: str, stored: Mapping[str, _Stored], description: D
 
     Only weights in the source's main dtype or quantized ones are converted to the dtype of the export.
     """
-    tensor, wanted = stored[name], _select_with_scales([name], stored)
+    tensor = stored[name]
+    wanted = _select_with_scales([name], stored)
     is_dequantized = _find_scale(name, stored) is not None and not description.keeps_fp8
     if not is_dequantized and tensor.dtype != description.source_dtype:
         return _Recipe({key: value.piece.size_bytes for key, value in wanted.items()}, wanted, dict)
@@ -208,7 +211,8 @@ def quantize(
     matrix: torch.Tensor, block: tuple[int, int], powers_of_two: bool, scale_dtype: torch.dtype
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return a matrix in FP8, and one scale for each block, which maps the largest FP8 value to that of the block."""
-    (rows, columns), largest = matrix.shape, torch.finfo(FP8).max
+    (rows, columns) = matrix.shape
+    largest = torch.finfo(FP8).max
     padded = torch.nn.functional.pad(matrix.float().abs(), (0, -columns % block[1], 0, -rows % block[0]))
     maxima = padded.view(-1, block[0], padded.shape[1] // block[1], block[1]).amax(dim=(1, 3))
     scales = (maxima / largest).clamp(min=torch.finfo(scale_dtype).tiny)
@@ -227,7 +231,8 @@ def quantize_fp4(matrix: torch.Tensor, scale_dtype: torch.dtype) -> tuple[torch.
     """
     magnitudes = torch.tensor(FP4_MAGNITUDES)
     blocks = matrix.float().reshape(len(matrix), -1, FP4_BLOCK[1])
-    sizes, boundaries = blocks.abs(), (magnitudes[:-1] + magnitudes[1:]) / 2
+    sizes = blocks.abs()
+    boundaries = (magnitudes[:-1] + magnitudes[1:]) / 2
 
     def find_nearest(scales: torch.Tensor) -> torch.Tensor:
         return torch.bucketize(sizes / scales.unsqueeze(2), boundaries)

@@ -111,7 +111,8 @@ def _build_transform(config: Any) -> TensorFunction:
 
 @contextmanager
 def _replace_forward(head: Any, forward: Callable[[torch.Tensor], torch.Tensor]) -> Iterator[None]:
-    original, head.forward = head.forward, forward
+    original = head.forward
+    head.forward = forward
     try:
         yield
     finally:
@@ -143,14 +144,16 @@ class _TokenLosses(torch.autograd.Function):
         context: Any, loss: _ChunkedLoss, hidden: torch.Tensor, labels: torch.Tensor, *parameters: torch.Tensor
     ) -> torch.Tensor:
         # Saving the parameters themselves, not views of them, lets ZeRO release them until the backward pass.
-        context.loss, context.parameters = loss, parameters
+        context.loss = loss
+        context.parameters = parameters
         context.save_for_backward(hidden, labels)
         chunks = zip(torch.split(hidden, loss.chunk_tokens), torch.split(labels, loss.chunk_tokens), strict=True)
         return torch.cat([loss.compute_token_losses(*chunk) for chunk in chunks])
 
     @staticmethod
     def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        loss, parameters = context.loss, context.parameters
+        loss = context.loss
+        parameters = context.parameters
         hidden, labels = context.saved_tensors
         hidden_gradient = torch.empty_like(hidden)
         sums = [torch.zeros_like(parameter, dtype=torch.float32) for parameter in parameters]

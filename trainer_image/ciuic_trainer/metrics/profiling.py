@@ -57,7 +57,8 @@ class Profiler:
             return
         if not final and step < self._steps.from_step + self._steps.steps - 1:
             return
-        recorded, self._running = self._running, None
+        recorded = self._running
+        self._running = None
         with progress.phase(Phase.PROFILE):
             self._write(recorded, self._steps.from_step, step)
 
@@ -84,9 +85,11 @@ def summarize_operations(averages: Any, *, accelerated: bool) -> list[Row]:
     rows = []
     for event in averages:
         if accelerated:
-            microseconds, size = event.self_device_time_total, event.self_device_memory_usage
+            microseconds = event.self_device_time_total
+            size = event.self_device_memory_usage
         else:
-            microseconds, size = event.self_cpu_time_total, event.self_cpu_memory_usage
+            microseconds = event.self_cpu_time_total
+            size = event.self_cpu_memory_usage
         rows.append(Row(event.key, event.count, round(microseconds / 1000, 3), round(size / 2**20, 3)))
     return sorted(rows, key=lambda row: row.milliseconds, reverse=True)[:ROWS]
 

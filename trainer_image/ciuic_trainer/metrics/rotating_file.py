@@ -17,7 +17,9 @@ class RotatingFile:
         `name` maps a part index, from 0, to a file name. Each part starts with `header`.
         """
         directory.mkdir(parents=True, exist_ok=True)
-        self._directory, self._name, self._header = directory, name, header
+        self._directory = directory
+        self._name = name
+        self._header = header
         self._number = 0
         self._open()
 

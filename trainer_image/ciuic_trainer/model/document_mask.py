@@ -62,7 +62,8 @@ def _attend_by_document(
     for sample, positions in enumerate(position_ids.tolist()):
         starts = [index for index, position in enumerate(positions) if position == 0]
         for start, end in pairwise((*starts, len(positions))):
-            row, tokens = slice(sample, sample + 1), slice(start, end)
+            row = slice(sample, sample + 1)
+            tokens = slice(start, end)
             output, _ = attend(
                 hidden[row, tokens],
                 position_embeddings={

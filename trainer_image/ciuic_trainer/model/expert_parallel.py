@@ -63,7 +63,8 @@ def _forward(
 
     `hidden` and the result have shape (tokens, hidden_size). `expert_indices` and `weights` have shape (tokens, top_k).
     """
-    size, per_token = torch.distributed.get_world_size(group), expert_indices.shape[1]
+    size = torch.distributed.get_world_size(group)
+    per_token = expert_indices.shape[1]
     sorted_experts, order = expert_indices.flatten().sort(stable=True)
     all_experts = torch.arange(size * experts.num_experts + 1, device=sorted_experts.device)
     sent = torch.searchsorted(sorted_experts, all_experts).diff()  # bincount would synchronize with the device.

@@ -71,14 +71,16 @@ def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
                 values.zero_()
             continue
         if not fresh:
-            shifted, whole = pattern.roll(-start).to(values), length - length % _PATTERN_SIZE
+            shifted = pattern.roll(-start).to(values)
+            whole = length - length % _PATTERN_SIZE
             values[:whole].view(-1, _PATTERN_SIZE).copy_(shifted)
             values[whole:length] = shifted[: length - whole]
             continue
         for block in _blocks(start, start + length, math.prod(full_shape(parameter))):
             generator = torch.Generator().manual_seed(_block_seed(seed, name, block.start))
             normal = torch.empty(len(block)).normal_(0.0, deviation, generator=generator)
-            low, high = max(block.start, start), min(block.stop, start + length)
+            low = max(block.start, start)
+            high = min(block.stop, start + length)
             values[low - start : high - start] = normal[low - block.start : high - block.start].to(values)
 
 

@@ -20,7 +20,8 @@ from ciuic_trainer.errors import ConfigurationError
 
 from .parts import find_moe_layers, has_bias
 
-DEVICE_LOSS_WEIGHT, COMMUNICATION_LOSS_WEIGHT = 0.05 / 0.003, 0.02 / 0.003
+DEVICE_LOSS_WEIGHT = 0.05 / 0.003
+COMMUNICATION_LOSS_WEIGHT = 0.02 / 0.003
 """The weights of DeepSeek-V2's device-level and communication balance losses, relative to its expert-level loss."""
 
 
@@ -36,7 +37,8 @@ class ExpertLoad(NamedTuple):
 class ExpertBalance:
     def __init__(self, model: Any, training: Training, device: torch.device) -> None:
         layers = find_moe_layers(model)
-        self._names, self._routers = list(layers), [layer.router for layer in layers.values()]
+        self._names = list(layers)
+        self._routers = [layer.router for layer in layers.values()]
         self.bias_update_rate = training.model.get_bias_update_rate()
         self._padding: torch.Tensor | None = None
         """The padding of the latest forward pass. It is kept for the recomputation in the backward pass."""
@@ -72,7 +74,8 @@ class ExpertBalance:
 
         Like the main loss, it is a sum over tokens.
         """
-        losses, self._losses = self._losses, []
+        losses = self._losses
+        self._losses = []
         return sum(losses, 0.0)
 
     @torch.no_grad()

@@ -68,7 +68,8 @@ def _dtype(precision: Precision, device: Device) -> torch.dtype:
 
 FP8_ALIGNMENT = 16
 """FP8 hardware requires both dimensions of a weight to be multiples of this value."""
-SMALL_INPUT, SMALL_OUTPUT = 4096, 1024
+SMALL_INPUT = 4096
+SMALL_OUTPUT = 1024
 """A layer that exceeds neither size is faster in bf16 than in FP8, according to torchao's measurements on an H100."""
 
 

@@ -19,10 +19,12 @@ from .hf_names import FileTensor, Shape, map_source_tensors
 from .weight_files import FIELD, WeightFiles, read_headers
 
 DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
-FP8_DTYPE, SCALE_SUFFIX = "F8_E4M3", "_scale_inv"
+FP8_DTYPE = "F8_E4M3"
+SCALE_SUFFIX = "_scale_inv"
 SCALE_DTYPES = DTYPES | {"F8_E8M0": torch.float8_e8m0fnu}
 INTEGER_DTYPES = {"I64": torch.int64, "I32": torch.int32}
-FP4_DTYPE, FP4_BLOCK = "I8", (1, 32)
+FP4_DTYPE = "I8"
+FP4_BLOCK = (1, 32)
 FP4_MAGNITUDES = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
 """The values of the three low bits of an E2M1 number. The fourth bit is the sign."""
 
@@ -106,14 +108,16 @@ class WeightIndex:
         `start`."""
         part_start = 0
         for part in parts:
-            low, high = max(start, part_start), min(start + len(values), part_start + part.elements)
+            low = max(start, part_start)
+            high = min(start + len(values), part_start + part.elements)
             if low < high:
                 yield self._plan_read(part, low - part_start, values[low - start : high - start])
             part_start += part.elements
 
     def _plan_read(self, part: FileTensor, low: int, values: torch.Tensor) -> TensorRead:
         """Plan the read that fills `values` from one stored tensor, beginning at its element `low`."""
-        stored, high = self._tensors.get(part.name), low + len(values)
+        stored = self._tensors.get(part.name)
+        high = low + len(values)
         if stored is None:
             raise ConfigurationError(
                 f"{FIELD}: {self._name} has no {part.name}; use weights that match its config.json"
@@ -133,7 +137,8 @@ class WeightIndex:
                 f"{FIELD}: {self._name} has {part.name} with the shape {stored.shape}, but the model needs"
                 f" {part.shape}; use weights that match its config.json"
             )
-        dtype, scales = dtypes[stored.dtype], None
+        dtype = dtypes[stored.dtype]
+        scales = None
         if stored.dtype == FP8_DTYPE:
             scales = self._find_scales(part, low, high, self._block)
         first, last = (stored.start + element * dtype.itemsize for element in (low, high))
@@ -159,7 +164,8 @@ class WeightIndex:
                 f"{FIELD}: {self._name} has {part.name} in FP8, but no {part.name}{SCALE_SUFFIX} that matches"
                 " quantization_config.weight_block_size in config.json; convert the model to BF16"
             )
-        dtype, columns = SCALE_DTYPES[stored.dtype], part.shape[1]
+        dtype = SCALE_DTYPES[stored.dtype]
+        columns = part.shape[1]
         first_row, last_row = (element // columns // block[0] for element in (low, high - 1))
         start, end = (stored.start + row * shape[1] * dtype.itemsize for row in (first_row, last_row + 1))
         return BlockScales(ObjectRange(stored.file, start, end), dtype, block, columns, low)
@@ -176,11 +182,13 @@ def load_pretrained_weights(model: Any, files: WeightFiles, block: BlockSize | N
     targets: dict[str, tuple[int, torch.Tensor]] = {}
     for name, parameter in model.named_parameters():
         start, length = partition_range(parameter)
-        shapes[name], targets[name] = full_shape(parameter), (start, local_partition(parameter)[:length])
+        shapes[name] = full_shape(parameter)
+        targets[name] = (start, local_partition(parameter)[:length])
     persistent = model.state_dict(keep_vars=True).keys()
     for name, buffer in model.named_buffers():
         if name in persistent:
-            shapes[name], targets[name] = tuple(buffer.shape), (0, buffer.view(-1))
+            shapes[name] = tuple(buffer.shape)
+            targets[name] = (0, buffer.view(-1))
     reads: list[TensorRead] = []
     for name, parts in weights.map_tensors(shapes).items():
         reads += weights.plan_reads(parts, *targets[name])

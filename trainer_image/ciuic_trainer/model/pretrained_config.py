@@ -194,7 +194,8 @@ def load_pretrained_config(model: Model, directory: Path) -> Any:
     config = apply_overrides(
         config, coerce_floats(fields, config_class), coerce_floats(get_overrides(model), config_class)
     )
-    config.use_cache, config.pad_token_id = False, None
+    config.use_cache = False
+    config.pad_token_id = None
     config.dtype = None  # The job's precision applies, not that of the stored weights.
     if isinstance(config, DeepseekV3Config):
         config.num_mtp_layers = 0

@@ -175,7 +175,8 @@ def compute_source_digest(model: Any, files: WeightFiles, block: BlockSize | Non
 
     This needs no process group, and `model` may be on the meta device. Raises ConfigurationError.
     """
-    dtype_name, index = like.partition(":")[0], WeightIndex(files, model, block)
+    dtype_name = like.partition(":")[0]
+    index = WeightIndex(files, model, block)
     shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
     digest = 0
     for name, parts in index.map_tensors(shapes).items():

@@ -14,7 +14,9 @@ from ciuic_trainer.errors import LFS_POINTER, ConfigurationError, LfsPointerErro
 from ciuic_trainer.storage import ObjectRange, RemoteFolder
 
 FIELD = "training.model.pretrained"
-CONFIG, INDEX, SINGLE_FILE = "config.json", "model.safetensors.index.json", "model.safetensors"
+CONFIG = "config.json"
+INDEX = "model.safetensors.index.json"
+SINGLE_FILE = "model.safetensors"
 LENGTH_BYTES = 8
 """A safetensors file starts with its header length, encoded in this many bytes."""
 BATCH_BYTES = 32 * 1024**2
@@ -81,7 +83,8 @@ def split_batches(pieces: Sequence[ObjectRange], limit_bytes: int) -> Iterator[l
     for piece in pieces:
         if batch and size_bytes + piece.size_bytes > limit_bytes:
             yield batch
-            batch, size_bytes = [], 0
+            batch = []
+            size_bytes = 0
         batch.append(piece)
         size_bytes += piece.size_bytes
     if batch:

@@ -22,7 +22,8 @@ POLL_SECONDS = 5.0
 TIMEOUT_SECONDS = 5.0
 IDLE_PERCENT = 60.0
 IDLE_STEPS = 3
-SPARE_MEMORY_PERCENT, LOW_MEMORY_PERCENT = 20.0, 5.0
+SPARE_MEMORY_PERCENT = 20.0
+LOW_MEMORY_PERCENT = 5.0
 MAX_FACTOR = 4
 """Dynamic accumulation grows to at most this multiple of accumulation.steps."""
 
@@ -78,7 +79,8 @@ class LoadMonitor:
 
     def take(self) -> GpuLoad | None:
         """Return the newest GPU load reading, or None if there is no new one. Each reading is returned only once."""
-        load, self.latest = self.latest, None
+        load = self.latest
+        self.latest = None
         return load
 
     def _poll(self) -> None:

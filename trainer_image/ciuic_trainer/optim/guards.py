@@ -27,7 +27,8 @@ from ciuic_api.wire.messages import Rollback
 RECENT_STEPS = 128
 SKIPS_ALLOWED = 2
 """This many consecutive non-finite steps or loss spikes are tolerated. One more triggers a rollback."""
-LR_REDUCTION, MIN_LR_FACTOR = 0.5, 0.125
+LR_REDUCTION = 0.5
+MIN_LR_FACTOR = 0.125
 MIN_RELATIVE_SIGMA = 0.01
 """The minimum standard deviation of the loss, relative to its mean. It prevents false spikes when the loss is nearly
 constant."""

@@ -58,7 +58,8 @@ def assign_layers(paths: Sequence[str], layers: int) -> dict[str, int]:
     default_layer = 1
     for path in paths:
         if number := _LAYER.search(path):
-            layer_numbers[path], default_layer = int(number[1]) + 1, layers
+            layer_numbers[path] = int(number[1]) + 1
+            default_layer = layers
         else:
             layer_numbers[path] = default_layer
     return layer_numbers

@@ -41,5 +41,6 @@ def observe_loss(config: ReduceOnPlateau | None, state: PlateauState, loss: floa
     plateau_windows = 0 if improved else state.plateau_windows + 1
     factor = state.factor
     if plateau_windows == PATIENCE_WINDOWS:
-        plateau_windows, factor = 0, min(factor, max(config.floor, factor * config.factor))
+        plateau_windows = 0
+        factor = min(factor, max(config.floor, factor * config.factor))
     return PlateauState(factor=factor, previous_mean=mean, plateau_windows=plateau_windows)

@@ -32,7 +32,9 @@ class OptimizerStepHook:
     def step(self, classify: Callable[[float], StepHealth]) -> None:
         """Run an optimizer step. The update is applied only if `classify` accepts the gradient norm."""
         self._classify = classify
-        self.verdict, self.norm, self.bad_gradient = StepHealth.OVERFLOW, math.inf, None
+        self.verdict = StepHealth.OVERFLOW
+        self.norm = math.inf
+        self.bad_gradient = None
         self._engine.step()
         if self.verdict is StepHealth.OVERFLOW and (verdict := classify(1.0)) is StepHealth.LOSS_NOT_FINITE:
             self.verdict = verdict

@@ -191,7 +191,8 @@ def _drop_invalid(records: Iterator[Encoded], policy: OnInvalid, omissions: Omis
             omissions.add_invalid_record(record.problem)
         else:
             later = [isinstance(other, Invalid) for other in itertools.islice(records, COUNTED_RECORDS)]
-            invalid, checked = 1 + sum(later), omissions.records + len(later)
+            invalid = 1 + sum(later)
+            checked = omissions.records + len(later)
             message = f"{record.problem}. Invalid records: {invalid:,} of the first {checked:,}."
             if invalid < checked:
                 message += " To leave them out, set training.data.onInvalid or --on-invalid to Skip"
@@ -262,7 +263,9 @@ class _ShardWriter:
         return self._shards
 
     def _flush(self) -> None:
-        documents, self._documents, self._tokens = self._documents, [], 0
+        documents = self._documents
+        self._documents = []
+        self._tokens = 0
         entries = [(len(tokens), np.argmin(tokens & NO_LOSS)) for tokens in documents if self._has_records]
         self.index.append(np.array(entries, RECORD_DTYPE).tobytes())
         path = self._directory / f"{self._split}-{len(self._shards):05d}.bin"

@@ -186,9 +186,11 @@ class ChatTemplate:
         if not text.startswith(prompt):
             return None
         if spans := [span for span in spans if span[1] > len(prompt)]:
-            start, end = max(len(prompt), spans[0][0]), spans[-1][1]
+            start = max(len(prompt), spans[0][0])
+            end = spans[-1][1]
         elif self._turn_end.closing.strip():
-            start, end = len(prompt), len(text.removesuffix(self._turn_end.trailer))
+            start = len(prompt)
+            end = len(text.removesuffix(self._turn_end.trailer))
         else:
             raise InvalidRecordError(
                 "cannot teach the model to stop, because the chat template does not end an assistant turn;"
@@ -212,9 +214,11 @@ class ChatTemplate:
             )
 
     def _tokenize(self, sample: _Sample) -> tuple[list[int], Mask]:
-        backend, text = self._tokenizer.backend_tokenizer, require_unicode(sample.text + sample.trailer)
+        backend = self._tokenizer.backend_tokenizer
+        text = require_unicode(sample.text + sample.trailer)
         encoding = backend.encode(text, add_special_tokens=False)
-        ids, offsets = encoding.ids, np.array(encoding.offsets).reshape(-1, 2)
+        ids = encoding.ids
+        offsets = np.array(encoding.offsets).reshape(-1, 2)
         cut = sample.answers[-1][0]
         if text[cut - 1 : cut + 1] == "\n\n":
             # A server tokenizes the prompt alone, so its last newline must not merge with the first one of the answer.
@@ -229,7 +233,8 @@ class ChatTemplate:
 
     @cached_property
     def _turn_end(self) -> _TurnEnd:
-        renderer, turn = self._get_renderers()[0], [_QUESTION, Message(ASSISTANT, _PROBE)]
+        renderer = self._get_renderers()[0]
+        turn = [_QUESTION, Message(ASSISTANT, _PROBE)]
         last, middle = (renderer.render(messages, {}).partition(_PROBE)[2] for messages in (turn, [*turn, _QUESTION]))
         # Different special tokens can start with the same characters, so whole tokens are compared.
         first, second = (
@@ -345,7 +350,8 @@ def _find_training_template(tokenizer: Any, template: str) -> str | None:
         return None
     from trl.chat_template_utils import get_training_chat_template  # This import takes seconds.
 
-    original, tokenizer.chat_template = tokenizer.chat_template, template
+    original = tokenizer.chat_template
+    tokenizer.chat_template = template
     try:
         patched: str | None = get_training_chat_template(tokenizer, require_prefix_preservation=False)
     except ValueError:

@@ -10,7 +10,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-SYSTEM, USER, ASSISTANT, TOOL = "system", "user", "assistant", "tool"
+SYSTEM = "system"
+USER = "user"
+ASSISTANT = "assistant"
+TOOL = "tool"
 CALL_ROLES = ("function_call", "tool_call")
 """The content of a message with one of these roles is the JSON of tool calls."""
 ROLES = {
@@ -20,7 +23,8 @@ ROLES = {
     **dict.fromkeys((TOOL, "observation", "tool_response", "function", "ipython"), TOOL),
 }
 REASONING_FIELDS = ("reasoning_content", "reasoning", "thinking")
-REASONING_START, REASONING_END = "<think>", "</think>"
+REASONING_START = "<think>"
+REASONING_END = "</think>"
 _CALL_TAGS = re.compile(r"\A\s*<tool_call>|</tool_call>\s*\Z")
 
 
@@ -75,7 +79,8 @@ def parse_conversation(fields: Mapping[str, Any], raw_messages: list[Any], first
         previous = messages[-1] if messages and messages[-1].role == message.role else None
         if previous and role in CALL_ROLES and not message.has_reasoning:
             # ms-swift writes the text and each call of one answer as separate messages.
-            calls, is_trained = previous.tool_calls + message.tool_calls, previous.is_trained and message.is_trained
+            calls = previous.tool_calls + message.tool_calls
+            is_trained = previous.is_trained and message.is_trained
             messages[-1] = replace(previous, tool_calls=calls, is_trained=is_trained)
         elif previous and "developer" in (role, previous_role):  # Many templates render only one system message.
             messages[-1] = replace(previous, content=f"{previous.content}\n\n{message.content}")
@@ -124,7 +129,8 @@ def _parse_message(raw: object, number: int, *, may_train: bool) -> tuple[str, M
         raise InvalidRecordError(f"has the role {role!r} in message {number}; use system, user, assistant or tool")
     # OpenAI's format excludes an answer with `weight: 0`, LLaMA-Factory's with `loss_weight: 0`, and ms-swift's
     # with `loss: false`.
-    weight, has_loss = fields.pop("weight", fields.pop("loss_weight", 1)), fields.pop("loss", True)
+    weight = fields.pop("weight", fields.pop("loss_weight", 1))
+    has_loss = fields.pop("loss", True)
     if weight not in (0, 1):
         raise InvalidRecordError(f"has a message with weight {weight!r}; use 0 or 1")
     calls = _parse_calls(fields.pop("tool_calls", None) or fields.pop("function_call", None) or [], number)

@@ -87,7 +87,8 @@ class Encoder:
                 )
             tokenizer.chat_template = chat_template
         encoder = cls(backend, end_token, flags_text=True)
-        encoder._custom_template, encoder._prompt_format = chat_template, prompt_format
+        encoder._custom_template = chat_template
+        encoder._prompt_format = prompt_format
         if tokenizer is not None:
             encoder._files = list_tokenizer_files(directory)
             if tokenizer.chat_template:

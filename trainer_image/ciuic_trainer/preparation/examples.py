@@ -139,7 +139,8 @@ def _refuse_bad_answer(row: _Row) -> None:
 
 def _recognize_columns(row: _Row) -> None:
     """Find the column with the messages, the answer or the text."""
-    values, names = row.values, row.names
+    values = row.values
+    names = row.names
     if "prompt" in names:
         names["response"] = _choose_column(row, ANSWER_COLUMNS, "response")
     # Chat datasets often have a `text` column too, which was rendered for another model.
@@ -168,7 +169,8 @@ def _choose_column(row: _Row, candidates: Sequence[str], purpose: str) -> str:
 
 
 def _build_dialog(row: _Row, prompt_format: PromptFormat) -> Completion | Conversation:
-    names, first_trained = row.names, 0
+    names = row.names
+    first_trained = 0
     has_named_reasoning = "reasoning" in names
     for purpose, candidates in OPTIONAL_COLUMNS.items():
         if found := [name for name in row.find(candidates) if row.values[name]]:
@@ -214,7 +216,8 @@ def _is_plain_pair(row: _Row, prompt_format: PromptFormat) -> bool:
 
     Alpaca records are always conversations.
     """
-    prompt, response = row.names["prompt"], row.names["response"]
+    prompt = row.names["prompt"]
+    response = row.names["response"]
     if not isinstance(row.values.get(prompt), str) or (prompt, response) == ("instruction", "output"):
         return False
     has_context = bool(row.names.keys() & OPTIONAL_COLUMNS.keys())

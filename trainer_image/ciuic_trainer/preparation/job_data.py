@@ -155,7 +155,8 @@ class JobData:
             )
 
     def _open_raw(self, index: int, source: Source) -> TokenFiles:
-        env, path = self._env, source.path
+        env = self._env
+        path = source.path
         directory = env.dataset_dir / str(index)
         # Without a store, every pod tokenizes for itself, and all start at once.
         goes_first = env.rank == 0 or env.store is None
@@ -183,7 +184,8 @@ class JobData:
 
     def _provide_dataset(self, source: Source, directory: Path) -> None:
         """Make `directory` hold the dataset for a source of raw data."""
-        path, files = source.path, []
+        path = source.path
+        files = []
         selection = source.model_dump(mode="json", exclude={"path", "weight"}, exclude_none=True)
         parts = []
         if selection:
@@ -219,12 +221,14 @@ class JobData:
         partial_stamp.rename(stamp)
 
     def _tokenize(self, source: Source, files: Sequence[RawFile], directory: Path) -> None:
-        data, total_bytes = self._training.data, sum(file.size_bytes for file in files)
+        data = self._training.data
+        total_bytes = sum(file.size_bytes for file in files)
         names = ", ".join(file.name for file in files[:3])
         if len(files) > 3:
             names += f" and {len(files) - 3} more files"
         self._log(f"data: tokenizing {names} ({total_bytes:,} bytes)")
-        done_bytes, reported_at = 0, time.monotonic()
+        done_bytes = 0
+        reported_at = time.monotonic()
 
         def on_read(size_bytes: int) -> None:
             nonlocal done_bytes, reported_at

@@ -29,7 +29,8 @@ def describe_sample(tokens: Tokens, tokenizer: Tokenizer, *, shorten: bool) -> s
     Control characters are escaped. With `shorten`, the middle of long text is omitted, which bounds the length of the
     line.
     """
-    parts, trained = [], 0
+    parts = []
+    trained = 0
     for has_loss, group in itertools.groupby(tokens.tolist(), key=lambda token: not token & NO_LOSS):
         ids = [token & TOKEN_MASK for token in group]
         text = tokenizer.decode(ids, skip_special_tokens=False)

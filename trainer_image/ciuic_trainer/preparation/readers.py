@@ -72,7 +72,8 @@ def read_token_documents(file: RawFile, end_token: int, vocabulary_size: int, on
     """Yield the documents of a NumPy file, or of a file of raw uint16 or uint32 tokens. Raises ConfigurationError."""
     with _open(file, on_read) as (stream, report):
         dtype, block = _detect_token_type(stream, file.name)
-        pending, offset = np.empty(0, np.uint32), 0
+        pending = np.empty(0, np.uint32)
+        offset = 0
         while block:
             if len(block) % dtype.itemsize:
                 raise ConfigurationError(f"{file.name} ends in the middle of a {dtype.name} token; copy it again")
@@ -241,7 +242,10 @@ def _read_json_lines(lines: Iterable[str], name: str) -> Iterator[Record]:
 
 def _read_json_array(text: str, name: str) -> Iterator[Record]:
     """Decode one element at a time to learn the line on which each starts."""
-    decoder, line, counted, end = json.JSONDecoder(), 1, 0, text.index("[") + 1
+    decoder = json.JSONDecoder()
+    line = 1
+    counted = 0
+    end = text.index("[") + 1
     while (separator := _ARRAY_SEPARATOR.match(text, end)) and not text.startswith("]", start := separator.end()):
         try:
             value, end = decoder.raw_decode(text, start)
@@ -249,7 +253,8 @@ def _read_json_array(text: str, name: str) -> Iterator[Record]:
             raise ConfigurationError(
                 f"{name} line {error.lineno} is not valid JSON: {error.msg} (column {error.colno}); correct it"
             ) from error
-        line, counted = line + text.count("\n", counted, start), start
+        line = line + text.count("\n", counted, start)
+        counted = start
         yield Record(f"{name} line {line}", value)
     if text[end:].replace(",", "").strip() != "]":
         raise ConfigurationError(

@@ -99,7 +99,8 @@ def _open_from_hub(model: Model, model_id: str, env: RankEnv, saved_revision: st
     return Pretrained(model, directory, commit, lambda: open_hub_weights(model_id, directory, env))
 
 
-MAX_PEAK_LEARNING_RATE, LARGE_MODEL_PARAMETERS = 0.002, 100_000_000
+MAX_PEAK_LEARNING_RATE = 0.002
+LARGE_MODEL_PARAMETERS = 100_000_000
 """The API server applies the same limit to the DeepSeek presets."""
 
 

@@ -146,7 +146,8 @@ def build_effective_template(spec: Mapping[str, Any]) -> dict[str, Any]:
     The result has no nulls and shares nothing with `spec`. It is meaningful only if `find_pod_errors` accepts the spec.
     """
     template: dict[str, Any] = without_nulls(spec.get("podTemplate") or {})
-    env, resources = without_nulls(list(spec.get("env") or ())), without_nulls(spec.get("resources") or {})
+    env = without_nulls(list(spec.get("env") or ()))
+    resources = without_nulls(spec.get("resources") or {})
     if not env and not resources:
         return template
     containers = template.setdefault("spec", {}).setdefault("containers", [])

@@ -58,7 +58,8 @@ def find_template_errors(template: dict[str, Any], path: str = _ROOT) -> Iterato
 def find_shorthand_errors(env: list[Any], resources: dict[str, Any], template: dict[str, Any]) -> Iterator[str]:
     """Yield a message for each error in `spec.env` and `spec.resources`, and for each setting that a valid template
     repeats."""
-    env, resources = without_nulls(env), without_nulls(resources)
+    env = without_nulls(env)
+    resources = without_nulls(resources)
     errors = list(_check_value(env, "[]EnvVar", "spec.env"))
     if misplaced := [f"{key!s:.80}" for key in resources if key not in _TYPES["ResourceRequirements"]]:
         errors.append(
@@ -83,7 +84,8 @@ def find_shorthand_errors(env: list[Any], resources: dict[str, Any], template: d
 
 def find_workspace_errors(template: dict[str, Any]) -> Iterator[str]:
     """Yield a message for each setting of a valid template that conflicts with the working directory of `spec.code`."""
-    trainer, workspace = find_trainer_container(template), names.WORKSPACE_PATH
+    trainer = find_trainer_container(template)
+    workspace = names.WORKSPACE_PATH
     if (directory := trainer.get("workingDir", workspace)).rstrip("/") != workspace:
         yield f"{_ROOT} sets workingDir to {directory:.80}, but spec.code runs in {workspace}; remove workingDir"
     if any(mount["mountPath"].rstrip("/") == workspace for mount in trainer.get("volumeMounts", ())):

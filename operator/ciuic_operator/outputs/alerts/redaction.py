@@ -49,7 +49,8 @@ def _build_character_pattern(character: str) -> str:
     """
     if character.isascii() and character.isalnum():
         return character
-    code, percent = ord(character), "".join(f"%(?:25)?{byte:02x}" for byte in character.encode(errors="replace"))
+    code = ord(character)
+    percent = "".join(f"%(?:25)?{byte:02x}" for byte in character.encode(errors="replace"))
     plain = re.escape(character)
     escaped = (
         percent,

@@ -51,7 +51,9 @@ ACTIONS = {
 CAUSE = Text("Cause", "原因")
 MEANING = Text("Meaning", "说明")
 LOCATION = Text("Location", "位置")
-POD, RANK, NODE = Text("pod {}", "Pod {}"), Text("rank {}", "rank {}"), Text("node {}", "节点 {}")
+POD = Text("pod {}", "Pod {}")
+RANK = Text("rank {}", "rank {}")
+NODE = Text("node {}", "节点 {}")
 SEPARATOR = Text(", ", "，")
 ACTION = Text("Operator action", "处理措施")
 DURATION = Text("Duration", "耗时")
@@ -101,7 +103,8 @@ class RenderedAlert:
 
 
 def render_alert(alert: Alert, language: str) -> RenderedAlert:
-    command, remedy = None, None
+    command = None
+    remedy = None
     if not alert.resolved and alert.kind not in (AlertKind.RECOVERED, AlertKind.COMPLETE):
         command = suggest_command(alert.reason, alert.namespace, alert.job, alert.node, alert.rank)
         remedy = _render_remedy(alert, language)

@@ -46,7 +46,8 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
 
 
 def _detect_restart_alerts(job: Job, before: JobStatus, now: datetime, alert: Callable[..., Alert]) -> Iterator[Alert]:
-    after, failure = job.status, job.status.last_failure
+    after = job.status
+    failure = job.status.last_failure
     failures = _find_consecutive_failures(after.failure_history)
     is_new_restart = after.restarts.total > before.restarts.total and after.failed_starts <= before.failed_starts
     if failure is not None and is_new_restart:
@@ -75,7 +76,8 @@ def _build_final_alert(status: JobStatus, now: datetime, alert: Callable[..., Al
     seconds = int(max(seconds_since(start, now) for start in start_times if start is not None))
     if status.state is State.COMPLETE:
         return alert(kind=AlertKind.COMPLETE, seconds=seconds, checkpoint_step=None)
-    fields, failure = _get_problem_fields(status.problem), status.last_failure
+    fields = _get_problem_fields(status.problem)
+    failure = status.last_failure
     if failure is not None and failure.at == status.completion_time:  # Earlier failures were recovered from.
         fields |= {"diagnostics_uri": failure.diagnostics_uri, "signature": failure.signature}
     if status.reason == Reason.CHECKPOINTS_LOST:
@@ -85,7 +87,8 @@ def _build_final_alert(status: JobStatus, now: datetime, alert: Callable[..., Al
 
 def _detect_warning_alerts(before: JobStatus, after: JobStatus, alert: Callable[..., Alert]) -> Iterator[Alert]:
     for reason, alerting in WARNINGS.items():
-        previous, current = find_warning(before, reason), find_warning(after, reason)
+        previous = find_warning(before, reason)
+        current = find_warning(after, reason)
         if current is not None and previous is None:
             yield alert(kind=reason, **_get_problem_fields(current))
         elif current is not None and previous is not None:
@@ -106,7 +109,8 @@ def _detect_warning_alerts(before: JobStatus, after: JobStatus, alert: Callable[
 
 def resolve_open_alerts(job: Job, now: datetime) -> Iterator[Alert]:
     """Yield a resolution for every alert of a deleted job that is still firing."""
-    status, policy = job.status, job.spec.run_policy
+    status = job.status
+    policy = job.spec.run_policy
     kinds: list[AlertKind | Reason] = [
         reason
         for reason, alerting in WARNINGS.items()
@@ -164,7 +168,8 @@ def _find_failed_step(job: Job, failures: Sequence[Failure]) -> int | None:
 
 def _find_repeated_steps(job: Job, before: JobStatus, failures: Sequence[Failure]) -> tuple[int | None, int | None]:
     """Return the step that a recovered job had reached and the one from which it resumed. Each is None if unknown."""
-    failed_step, restored = _find_failed_step(job, failures), job.status.restored
+    failed_step = _find_failed_step(job, failures)
+    restored = job.status.restored
     if job.capabilities.has_managed_loop:
         return failed_step, restored.step if restored is not None else 0
     # The job may ignore the restored checkpoint, so only the loss that its first step revealed counts.

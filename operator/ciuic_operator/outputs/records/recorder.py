@@ -89,7 +89,8 @@ class _Buffer:
 
     def mark_changed(self, part: RecordKind, urgent: bool = False) -> None:
         schedule = self.schedules[part]
-        schedule.changed, schedule.urgent = True, schedule.urgent or urgent
+        schedule.changed = True
+        schedule.urgent = schedule.urgent or urgent
 
 
 class Recorder:
@@ -134,7 +135,8 @@ class Recorder:
                 self.forget(job_uid)
 
     def _observe(self, world: World, status: JobStatus) -> None:
-        buffer, is_idle = self._buffers.get(world.job.uid), status.state in IDLE_STATES
+        buffer = self._buffers.get(world.job.uid)
+        is_idle = status.state in IDLE_STATES
         before = world.job.status if buffer is None else buffer.world.job.status
         if is_idle and before.state in IDLE_STATES:
             if buffer is not None:  # Diagnostics can arrive after the job has failed.
@@ -146,7 +148,8 @@ class Recorder:
             buffer = self._buffers[job.uid] = _Buffer(retained)
             if 0 in world.reports:  # This may be the last report of a job that finished while the operator was down.
                 self.add_metrics(job.uid, world.reports[0])
-        buffer.world, buffer.is_retired = retained, False
+        buffer.world = retained
+        buffer.is_retired = False
         urgent = (before.state, before.reason) != (status.state, status.reason)
         if status.attempt and (world.slot_agents or not (is_idle or world.reconnecting)):
             buffer.mark_changed(RecordKind.RANKS, urgent)
@@ -223,7 +226,9 @@ class Recorder:
 
     async def _try_write(self, buffer: _Buffer, part: RecordKind) -> int:
         """Write a record and return its size in bytes. After an error, the data stays buffered for a later attempt."""
-        job, schedule, size = buffer.world.job, buffer.schedules[part], 0
+        job = buffer.world.job
+        schedule = buffer.schedules[part]
+        size = 0
         schedule.changed = schedule.urgent = False
         write = {
             RecordKind.RANKS: self._write_ranks,

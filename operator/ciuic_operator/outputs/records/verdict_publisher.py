@@ -88,7 +88,8 @@ class VerdictPublisher:
 
     async def _synchronize(self) -> None:
         body = await self._kube.get_node_record()
-        stored, findings = parse_node_record(body), self._unwritten.verdicts
+        stored = parse_node_record(body)
+        findings = self._unwritten.verdicts
         self.record = self._add(VerdictRecord(policy=self._policy, verdicts=stored.verdicts), *findings)
         if self.record != stored:
             await self._kube.write_node_record(build_node_record(self.record, body))

@@ -170,7 +170,9 @@ def _describe_saves(world: World, answers: list[SaveReport]) -> SaveStatus:
 
 
 def _describe_automatic_saves(world: World, answers: list[SaveReport]) -> AutomaticSaveStatus | None:
-    checkpoint, before, first = world.job.spec.checkpoint, world.job.status.saves, answers[0]
+    checkpoint = world.job.spec.checkpoint
+    before = world.job.status.saves
+    first = answers[0]
     if checkpoint is None or not checkpoint.save_overhead_fraction:
         return None
     for answer in answers:
@@ -218,7 +220,8 @@ def get_pending_request(status: JobStatus) -> SaveRequest | None:
 
 
 def _advance_request(world: World, answers: list[SaveReport]) -> SaveRequest | None:
-    job, status = world.job, world.job.status
+    job = world.job
+    status = world.job.status
     request = status.save_request
     if job.save_request and (request is None or request.id != job.save_request):
         step = status.step if uses_snapshots(job) else None

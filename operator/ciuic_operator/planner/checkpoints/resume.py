@@ -45,7 +45,8 @@ from .selection import CheckpointSelection
 
 SETTLE_SECONDS = 10.0
 """Once the script has continued in one pod, the others get this long to report their evidence."""
-KNOWN_DEFECT, OTHER_BATCH = "KnownDefect", "OtherBatch"
+KNOWN_DEFECT = "KnownDefect"
+OTHER_BATCH = "OtherBatch"
 """The findings of the warning ResumeInexact."""
 
 
@@ -64,7 +65,8 @@ def find_disagreement(evidence: Sequence[ResumeEvidence]) -> Judgment | None:
     first_steps = _merge_first_steps(evidence)
     if len(set(first_steps.values())) < 2:
         return None
-    lowest, highest = min(first_steps, key=first_steps.__getitem__), max(first_steps, key=first_steps.__getitem__)
+    lowest = min(first_steps, key=first_steps.__getitem__)
+    highest = max(first_steps, key=first_steps.__getitem__)
     cause = (
         f"Rank {lowest} resumed at step {first_steps[lowest]} and rank {highest} at step {first_steps[highest]} after"
         f" checkpoint {evidence[0].checkpoint.step} was restored."
@@ -74,7 +76,8 @@ def find_disagreement(evidence: Sequence[ResumeEvidence]) -> Judgment | None:
 
 def find_earlier_start(evidence: Sequence[ResumeEvidence], remedy: str) -> Judgment | None:
     """Return the proof that a script has started before the step of its checkpoint, if there is one."""
-    step, saved_step = min(_merge_first_steps(evidence).values(), default=None), _get_saved_step(evidence)
+    step = min(_merge_first_steps(evidence).values(), default=None)
+    saved_step = _get_saved_step(evidence)
     if step is None or saved_step is None or step >= saved_step:
         return None
     cause = f"The script started at step {step}, although the checkpoint of step {saved_step} was restored."
@@ -100,7 +103,8 @@ def find_difference(evidence: Sequence[ResumeEvidence]) -> Notice | None:
 
 def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Finding], remedy: str) -> Judgment:
     """Judge a script that has continued and has not provably failed to resume. `evidence` is in slot order."""
-    checkpoint, saved_step = evidence[0].checkpoint, _get_saved_step(evidence)
+    checkpoint = evidence[0].checkpoint
+    saved_step = _get_saved_step(evidence)
     step = min(_merge_first_steps(evidence).values(), default=None)
     unloaded = [rank for pod in evidence for rank in pod.unloaded_ranks]
     unread = [slot for slot, pod in enumerate(evidence) if not pod.was_read]
@@ -134,8 +138,10 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
 def _judge_state(evidence: Sequence[ResumeEvidence], step: int | None, saved_step: int | None) -> Judgment:
     """Judge a script that is known to have loaded its checkpoint, by comparing its training state with the saved
     one."""
-    checkpoint, worst = evidence[0].checkpoint, max(evidence, key=lambda pod: pod.state or 0)
-    verdict, summary = worst.state, f"Every pod has read checkpoint {checkpoint.step}."
+    checkpoint = evidence[0].checkpoint
+    worst = max(evidence, key=lambda pod: pod.state or 0)
+    verdict = worst.state
+    summary = f"Every pod has read checkpoint {checkpoint.step}."
     if step is not None and saved_step is not None:
         summary = f"Training continued from step {step}."
         if step != saved_step:
@@ -213,7 +219,8 @@ def begin_resume(job: Job, status: JobStatus, selection: CheckpointSelection) ->
 
 def assess_resume(world: World) -> ResumeStatus | None:
     """Return the job's resume, updated with what the pods of the current attempt report."""
-    job, resume = world.job, world.job.status.resume
+    job = world.job
+    resume = world.job.status.resume
     if resume is None or resume.attempt != job.status.attempt or job.status.state in TERMINAL:
         return resume
     if job.capabilities.has_managed_loop:
@@ -236,7 +243,8 @@ def list_evidence(world: World) -> list[ResumeEvidence]:
 
 
 def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
-    evidence, remedy = list_evidence(world), _describe_remedy(world.job)
+    evidence = list_evidence(world)
+    remedy = _describe_remedy(world.job)
     findings = [finding for use in world.checkpoint_uses for finding in use.findings if finding.affects_resume]
     failure = find_disagreement(evidence)
     # An earlier start that has a known cause is reported with that cause. Another attempt would not change it.
@@ -270,7 +278,8 @@ def _apply(resume: ResumeStatus, judgment: Judgment) -> ResumeStatus:
 
 def conclude_resume(plan: Plan) -> Plan:
     """End a pending resume together with its attempt, and keep the entry in the failure history up to date."""
-    status, resume = plan.status, plan.status.resume
+    status = plan.status
+    resume = plan.status.resume
     if resume is None:
         return plan
     has_ended = resume.attempt != status.attempt or status.state in (*TERMINAL, State.SUSPENDED)
@@ -305,7 +314,8 @@ def check_inexact_resume(world: World, status: JobStatus) -> Detection:
     it."""
     if status.ranks_started and status.restored is None:
         return None
-    difference, current = find_difference(list_evidence(world)), find_warning(status, Reason.RESUME_INEXACT)
+    difference = find_difference(list_evidence(world))
+    current = find_warning(status, Reason.RESUME_INEXACT)
     if difference is None or (current is not None and KNOWN_DEFECT in current.findings):
         return KEEP
     return difference

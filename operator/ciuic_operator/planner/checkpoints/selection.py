@@ -102,7 +102,8 @@ def find_complete_snapshots(reports: Mapping[int, Report], nodes: int) -> set[Ch
 
 
 def _find_slot_snapshots(reports: Mapping[int, Report], nodes: int, slot: int) -> set[CheckpointId]:
-    report, peer = reports.get(slot), reports.get((slot + 1) % nodes)
+    report = reports.get(slot)
+    peer = reports.get((slot + 1) % nodes)
     snapshots: set[CheckpointId] = set()
     if report is not None:
         snapshots.update(report.local_checkpoints)
@@ -201,7 +202,8 @@ def _decide_without_checkpoint(
         verb = "Restarting" if status.parent is not None else "Starting"
         message = f"{verb} the custom script. The operator does not manage its checkpoints."
     elif status.parent is not None:
-        reason, message = Reason.NO_CHECKPOINT_YET, "No checkpoint is available yet. Restarting from step 0."
+        reason = Reason.NO_CHECKPOINT_YET
+        message = "No checkpoint is available yet. Restarting from step 0."
     else:
         message = "Starting a new run from step 0."
     return CheckpointSelection(verdict=StartDecision.START, reason=reason, message=message)

@@ -32,7 +32,8 @@ STALE_SECONDS = 60.0
 
 def find_unsaved_snapshot(world: World) -> CheckpointId | None:
     """Return the job's newest snapshot if it exists only in memory and still has to be uploaded to the store."""
-    job, newest = world.job, world.job.status.last_checkpoint
+    job = world.job
+    newest = world.job.status.last_checkpoint
     if newest is None or newest.tier == Tier.STORE or not job.has_store or job.status.rollback is not None:
         return None
     return CheckpointId(newest.step, newest.attempt)
@@ -74,7 +75,8 @@ def find_final_snapshot(world: World) -> CheckpointId | None:
 
 def find_snapshot_to_save(world: World) -> CheckpointId | None:
     """Return the unsaved snapshot, unless the job has no use for it."""
-    snapshot, status = find_unsaved_snapshot(world), world.job.status
+    snapshot = find_unsaved_snapshot(world)
+    status = world.job.status
     if snapshot is None or snapshot in get_quarantined(status) or status.state is State.COMPLETE:
         return None
     # A later attempt or a resubmitted job resumes from this snapshot, so it must not come from a diverged model.
@@ -91,7 +93,8 @@ def select_snapshot_to_flush(world: World) -> CheckpointId | None:
 
     The world must have the status that is about to be persisted.
     """
-    status, snapshot = world.job.status, find_snapshot_to_save(world)
+    status = world.job.status
+    snapshot = find_snapshot_to_save(world)
     if snapshot is None:
         return None
     if _is_newer_save_coming(world):
@@ -195,7 +198,8 @@ def would_lose_snapshot(world: World, pods: Collection[Pod]) -> bool:
     newest = find_unsaved_snapshot(world)
     if newest is None:
         return False
-    status, deleted_slots = world.job.status, {pod.slot for pod in pods}
+    status = world.job.status
+    deleted_slots = {pod.slot for pod in pods}
     remaining = {slot: report for slot, report in world.reports.items() if slot not in deleted_slots}
     remaining |= world.handoff_reports
     tip = get_lineage_tip(status)
@@ -208,7 +212,8 @@ def would_lose_snapshot(world: World, pods: Collection[Pod]) -> bool:
 
 def is_pod_unhealthy(world: World, pod: Pod) -> bool:
     """Return whether a pod has a broken GPU, a container that does not start, or two failures without progress."""
-    status, agent = world.job.status, world.slot_agents.get(pod.slot)
+    status = world.job.status
+    agent = world.slot_agents.get(pod.slot)
     if agent is None:
         return False
     is_unreachable = not agent.connected and agent.heartbeat_age_seconds >= UNREACHABLE_SECONDS

@@ -107,7 +107,8 @@ def _find_stop_cause(world: World) -> tuple[Reason, str] | None:
     if (eviction := _find_eviction(world)) is not None:
         return eviction
     for scheduler, state in world.schedulers.items():
-        group, kind = state.group, _describe_kind(scheduler)
+        group = state.group
+        kind = _describe_kind(scheduler)
         if group is None or group.deleting:
             if scheduler in world.job.schedulers and _can_requeue(world):
                 return Reason.REQUEUING, f"The job has no {kind}."
@@ -128,7 +129,8 @@ def wait_for_admission(world: World) -> Plan:
         return plan
     reason, message = _explain_wait(world)
     is_new = status.attempt == 0 and status.state is State.PENDING and not world.pods
-    state, recheck_seconds = State.SUSPENDED, RECHECK_SECONDS
+    state = State.SUSPENDED
+    recheck_seconds = RECHECK_SECONDS
     if reason is Reason.QUEUED:
         recheck_seconds = 60.0  # The watch reports every change of a queued group.
     elif is_new:
@@ -160,7 +162,8 @@ def _explain_wait(world: World) -> tuple[Reason, str]:
 
 def report_unscheduled_gang(world: World) -> Plan | None:
     """Explain why none of the job's pods is scheduled, if the pods themselves do not show the cause."""
-    job, pods = world.job, world.current_pods.values()
+    job = world.job
+    pods = world.current_pods.values()
     if not job.schedulers or any(pod.node is not None for pod in pods):
         return None
     gates = {gate for pod in pods for gate in pod.gates}
@@ -188,7 +191,8 @@ def reconcile_groups(world: World, plan: Plan) -> Plan:
     if not world.schedulers:
         return plan
     recorded = world.job.status.schedulers
-    changes, names = [], []
+    changes = []
+    names = []
     for scheduler, state in world.schedulers.items():
         operation = _choose_operation(world, plan.status, scheduler)
         if operation is not None:
@@ -211,7 +215,8 @@ def reconcile_groups(world: World, plan: Plan) -> Plan:
 
 def _choose_operation(world: World, status: JobStatus, scheduler: AnyScheduler) -> GroupOperation | None:
     """Return the next change to the job's group in one scheduler. Quota is given up only when all pods have stopped."""
-    job, group = world.job, world.get_group(scheduler)
+    job = world.job
+    group = world.get_group(scheduler)
     if world.schedulers[scheduler].api_error or (group is not None and group.deleting):
         return None
     is_idle = _is_idle(world, status)

@@ -52,7 +52,8 @@ QUOTA_TIMEOUT_SECONDS = 30.0
 
 def track_capacity_wait(world: World, plan: Plan) -> Plan:
     """Record in a plan's status since when the job has lacked pods. The timer restarts whenever it gains one."""
-    status, wait = plan.status, plan.status.capacity_wait
+    status = plan.status
+    wait = plan.status.capacity_wait
     is_preparing = not status.ranks_started and status.state in (State.PENDING, State.RESTARTING)
     if not is_preparing or status.nodes != world.job.status.nodes:
         if wait is None:
@@ -60,7 +61,8 @@ def track_capacity_wait(world: World, plan: Plan) -> Plan:
         return replace(plan, status=update_status(status, capacity_wait=None))
     if wait is not None and wait.retry_time is not None:
         return plan
-    pods, is_unhealthy = world.current_pods, _has_unhealthy_pod(world)
+    pods = world.current_pods
+    is_unhealthy = _has_unhealthy_pod(world)
     if wait is None and not (pods and _lacks_capacity(world)) and not is_unhealthy:
         return plan
     scheduled = sum(pod.node is not None for pod in pods.values())
@@ -96,7 +98,8 @@ def _has_unhealthy_pod(world: World) -> bool:
 def end_capacity_wait(world: World) -> Plan | None:
     """Shrink the job, or else release its pods, once it has waited long enough and its newest snapshot is in the
     store."""
-    wait, elastic = world.job.status.capacity_wait, world.job.spec.elastic
+    wait = world.job.status.capacity_wait
+    elastic = world.job.spec.elastic
     if wait is None or not (_lacks_capacity(world) or _has_unhealthy_pod(world)) or not _is_idle(world):
         return None
     nodes = _find_smaller_size(world)
@@ -147,7 +150,8 @@ def _get_timeout_seconds(job: Job) -> float:
 
 
 def _is_release_due(world: World, wait: CapacityWait) -> bool:
-    job, timeout_seconds = world.job, _get_timeout_seconds(world.job)
+    job = world.job
+    timeout_seconds = _get_timeout_seconds(world.job)
     holds_capacity = any(wait.refused or pod.node is not None for pod in world.active_pods)
     if not timeout_seconds or not holds_capacity or not _lacks_capacity(world):
         return False
@@ -171,7 +175,8 @@ def _release_pods(world: World, wait: CapacityWait) -> Plan:
 
 def wait_for_retry(world: World) -> Plan | None:
     """Keep a job without pods until its backoff has ended."""
-    status, wait = world.job.status, world.job.status.capacity_wait
+    status = world.job.status
+    wait = world.job.status.capacity_wait
     if wait is None or wait.retry_time is None:
         return None
     if _get_timeout_seconds(world.job) and (parse_time(wait.retry_time) > world.now or world.active_pods):
@@ -247,7 +252,8 @@ def reassign_surplus_pods(world: World) -> Plan | None:
     """After shrinking, move the pods of slots that no longer exist to the slots that have no usable pod."""
     if not world.surplus_pods:
         return None
-    status, current = world.job.status, world.current_pods
+    status = world.job.status
+    current = world.current_pods
     is_reconnecting = any(pod.phase == "Running" and pod.uid not in world.agents for pod in world.active_pods)
     if is_reconnecting and world.server_uptime_seconds < RECONNECT_SECONDS:
         return keep_state(world)
@@ -285,7 +291,8 @@ def _find_larger_size(world: World) -> int | None:
 
 def begin_growth(world: World) -> Plan | None:
     """Ask the ranks of a shrunk job for a final checkpoint once more pods are ready."""
-    elastic, status = world.job.spec.elastic, world.job.status
+    elastic = world.job.spec.elastic
+    status = world.job.status
     if elastic is None or status.nodes is None or status.stop is not None:
         return None
     if seconds_since(status.state_since, world.now) < elastic.grow_after_seconds or not can_save_checkpoint(world):
@@ -304,12 +311,14 @@ def finish_growth(world: World) -> Plan | None:
         return None
     if any(fault.reason is not Reason.RANK_STOPPED for fault in find_faults(world)):
         return None
-    assessment, nodes = assess_checkpoint(world, StopCause.GROWTH), _find_larger_size(world) or job.nodes
+    assessment = assess_checkpoint(world, StopCause.GROWTH)
+    nodes = _find_larger_size(world) or job.nodes
     message = f"Growing from {job.nodes} to {nodes} nodes."
     if nodes == job.nodes:
         message = f"Continuing on {nodes} nodes because the new pods are no longer ready."
     if assessment.outcome is StopResult.PENDING:
         return wait_for_checkpoint(world, assessment, message)
     if assessment.outcome is StopResult.IMPOSSIBLE:
-        nodes, message = job.nodes, f"{assessment.message} Continuing on {job.nodes} nodes."
+        nodes = job.nodes
+        message = f"{assessment.message} Continuing on {job.nodes} nodes."
     return make_plan(world, _resize(world, nodes), State.RESTARTING, Reason.GROWING, message, urgent=True)

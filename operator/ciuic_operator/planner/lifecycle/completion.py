@@ -62,9 +62,11 @@ def clean_up_finished_job(world: World) -> Plan:
     If only a sidecar or an init container keeps running, the pod is stopped instead, which also preserves its logs. The
     pod collector deletes it if the sidecar ignores that.
     """
-    job, status = world.job, world.job.status
+    job = world.job
+    status = world.job.status
     elapsed_seconds = seconds_since(status.completion_time, world.now)
-    ttl, policy = job.spec.run_policy.ttl_seconds_after_finished, job.spec.run_policy.clean_pod_policy
+    ttl = job.spec.run_policy.ttl_seconds_after_finished
+    policy = job.spec.run_policy.clean_pod_policy
     is_uploading = assess_checkpoint(world, StopCause.FINISH).outcome is StopResult.PENDING
     actions: list[Action] = []
     if ttl is not None and elapsed_seconds >= ttl and not is_uploading:
@@ -101,7 +103,8 @@ def get_remaining_seconds(world: World) -> float:
 
     It is infinite without a limit, and before the clock starts.
     """
-    limit_seconds, allocated_at = world.job.spec.run_policy.active_deadline_seconds, world.job.status.allocated_at
+    limit_seconds = world.job.spec.run_policy.active_deadline_seconds
+    allocated_at = world.job.status.allocated_at
     if limit_seconds is None or allocated_at is None:
         return math.inf
     return limit_seconds - seconds_since(allocated_at, world.now)
@@ -109,12 +112,14 @@ def get_remaining_seconds(world: World) -> float:
 
 def stop_at_time_limit(world: World) -> Plan | None:
     """Let the ranks of a job that has reached its time limit save and exit, and then fail the job."""
-    status, is_overdue = world.job.status, get_remaining_seconds(world) < 0
+    status = world.job.status
+    is_overdue = get_remaining_seconds(world) < 0
     if not is_overdue and not is_stopping_for(status, StopCause.DEADLINE):
         return None
     if _is_work_done(world) or (not is_overdue and status.success is not None):
         return None
-    assessment, cause = assess_checkpoint(world, StopCause.DEADLINE), _describe_time_limit(world)
+    assessment = assess_checkpoint(world, StopCause.DEADLINE)
+    cause = _describe_time_limit(world)
     if assessment.outcome is StopResult.PENDING:
         return wait_for_checkpoint(world, assessment, cause)
     if not is_overdue:  # Ranks that were asked to stop never continue.
@@ -139,7 +144,8 @@ def _describe_time_limit(world: World) -> str:
 
 def enforce_deadlines(world: World) -> Plan | None:
     """Fail a job that has exceeded its time limit or its startup deadline, without waiting for a save."""
-    status, policy = world.job.status, world.job.spec.run_policy
+    status = world.job.status
+    policy = world.job.spec.run_policy
     if get_remaining_seconds(world) < 0 and not _is_work_done(world):
         return fail_job(world, status, Reason.DEADLINE_EXCEEDED, _describe_time_limit(world))
     age_seconds = seconds_since(status.start_time, world.now)
@@ -180,7 +186,8 @@ def complete_job(world: World) -> Plan | None:
 
 def _find_success(world: World) -> Success | None:
     """Return the recorded success, or a new one if the work has just finished."""
-    status, now = world.job.status, timestamp(world.now)
+    status = world.job.status
+    now = timestamp(world.now)
     if status.success is not None and status.success.uploaded_at is not None:
         return status.success
     # Only a successful exit shows that the export is complete.
@@ -203,7 +210,8 @@ def _wait_for_store(world: World, success: Success, message: str) -> Plan:
 
 
 def _check_final_checkpoint(world: World) -> Fault | None:
-    status, steps = world.job.status, world.total_steps or 0
+    status = world.job.status
+    steps = world.total_steps or 0
     committed = status.last_committed.step if status.last_committed is not None else 0
     if committed >= steps:
         return None

@@ -101,14 +101,16 @@ def add_requests(plan: Plan, directives: dict[str, Directive]) -> dict[str, Dire
 
 def _build_slot_directives(world: World, common: Directive) -> dict[int, Directive]:
     """Return the directives of the pods that run ranks, keyed by slot."""
-    status, reports = world.job.status, world.reports
+    status = world.job.status
+    reports = world.reports
     slots = list(world.current_pods)
     leader = world.get_leader_report(status.attempt)
     if common.run and (leader is None or leader.rendezvous is None):
         # Ranks cannot start until slot 0 reconnects and reports the rendezvous address.
         slots = [slot for slot in slots if slot in reports and reports[slot].state is not AgentState.QUIESCED]
 
-    restores, peers = _assign_restores(world, slots), _assign_peers(world)
+    restores = _assign_restores(world, slots)
+    peers = _assign_peers(world)
     by_slot = {
         slot: replace(common, slot=slot, restore=restores.get(slot), peers=peers.get(slot, ())) for slot in slots
     }
@@ -157,8 +159,11 @@ def _build_spare_directives(world: World, common: Directive) -> dict[str, Direct
 
 def _assign_restores(world: World, slots: list[int]) -> dict[int, Restore]:
     """Tell each slot which checkpoint to restore, and from which tier."""
-    status, reports, nodes = world.job.status, world.reports, world.job.nodes
-    checkpoint, resume = status.restored, status.resume
+    status = world.job.status
+    reports = world.reports
+    nodes = world.job.nodes
+    checkpoint = status.restored
+    resume = status.resume
     if checkpoint is None or not status.ranks_started:
         return {}
     restores = {
@@ -205,7 +210,9 @@ def _list_failed_pods(world: World) -> tuple[tuple[int, int], ...]:
 
 def _assign_peers(world: World) -> dict[int, tuple[Peer, ...]]:
     """Return the peers of each slot in the heartbeat ring."""
-    current, reports, nodes = world.current_pods, world.reports, world.job.nodes
+    current = world.current_pods
+    reports = world.reports
+    nodes = world.job.nodes
     if nodes == 1:
         return {0: ()}
     if len(current) < nodes and world.job.status.ranks_started:
@@ -235,7 +242,8 @@ def _build_common_directive(world: World) -> Directive:
 
 def _build_run_orders(world: World) -> Directive:
     """Say which attempt is current, whether its ranks run or stop, and whether the agent exits."""
-    job, status = world.job, world.job.status
+    job = world.job
+    status = world.job.status
     is_finished = status.state in TERMINAL
     is_suspended = status.state in (State.SUSPENDING, State.SUSPENDED)
     is_stopping = is_suspended or status.stop is not None
@@ -266,7 +274,8 @@ def _build_run_orders(world: World) -> Directive:
 
 def _add_launch_settings(world: World, directive: Directive) -> Directive:
     """Say how the ranks are started, and how they find each other."""
-    spec, status = world.job.spec, world.job.status
+    spec = world.job.spec
+    status = world.job.status
     leader = world.get_leader_report(status.attempt)
     if leader is not None and leader.rendezvous:
         directive = replace(directive, rendezvous=leader.rendezvous)
@@ -291,7 +300,9 @@ def _add_launch_settings(world: World, directive: Directive) -> Directive:
 
 def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
     """Say which checkpoints belong to the run, which of them to keep, and what to save now."""
-    job, status, settings = world.job, world.job.status, world.job.spec.checkpoint
+    job = world.job
+    status = world.job.status
+    settings = world.job.spec.checkpoint
     run = get_run(world.reports)
     if run is not None:
         directive = replace(directive, take_over=get_takeover_uid(world, run.owner))
@@ -307,7 +318,8 @@ def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
     if job.makes_automatic_saves:
         directive = replace(directive, failure_interval_seconds=estimate_failure_interval_seconds(world))
 
-    snapshot, request = select_snapshot_to_flush(world), get_pending_request(status)
+    snapshot = select_snapshot_to_flush(world)
+    request = get_pending_request(status)
     if request is not None:
         snapshot = snapshot or request.snapshot
         if request.step is None:  # The ranks have not answered yet.
@@ -329,7 +341,8 @@ def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
 
 def _add_monitoring(world: World, directive: Directive) -> Directive:
     """Say what the agent watches for, and whether it must collect stack traces now."""
-    job, status = world.job, world.job.status
+    job = world.job
+    status = world.job.status
     if status.diagnostics_request_time is not None:
         directive = replace(directive, diagnostics_request_id=status.diagnostics_request_id)
     patterns = tuple(

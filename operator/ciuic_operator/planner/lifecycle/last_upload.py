@@ -16,7 +16,8 @@ from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS
 
 def have_ranks_succeeded(world: World) -> bool:
     """Return whether the current reports show that all ranks have finished their work."""
-    status, reports = world.job.status, world.reports.values()
+    status = world.job.status
+    reports = world.reports.values()
     if len(reports) < world.job.nodes or not all(_has_succeeded(world, report) for report in reports):
         return False
     # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
@@ -32,10 +33,12 @@ def _has_succeeded(world: World, report: Report) -> bool:
 
 def track_uploads(world: World) -> JobStatus:
     """Record which pods have finished their uploads, or remove the success if one of them never will."""
-    status, success = world.job.status, world.job.status.success
+    status = world.job.status
+    success = world.job.status.success
     if success is None or success.uploaded_at is not None:
         return status
-    uploaded, lost = set(success.uploaded_slots), _find_lost_slots(world)
+    uploaded = set(success.uploaded_slots)
+    lost = _find_lost_slots(world)
     for slot in range(world.job.nodes):
         agent = _get_agent(world, slot)
         if agent is None:
@@ -98,7 +101,8 @@ def _find_lost_slots(world: World) -> set[int]:
     """Return the slots whose agents can upload nothing more. A terminating pod still can."""
     lost = {outage.pod.slot for outage in find_lost_pods(world)}
     for slot in range(world.job.nodes):
-        pod, agent = _get_pod(world, slot), _get_agent(world, slot)
+        pod = _get_pod(world, slot)
+        agent = _get_agent(world, slot)
         if pod is None or pod.has_terminated:
             lost.add(slot)
         elif agent is None or not agent.fresh:

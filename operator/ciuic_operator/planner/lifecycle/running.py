@@ -73,12 +73,15 @@ def _report_training(world: World, status: JobStatus) -> Plan:
 
 
 def _wait_for_first_step(world: World, status: JobStatus) -> Plan:
-    reason, message = Reason.parse(status.reason), status.message
+    reason = Reason.parse(status.reason)
+    message = status.message
     if restore_wait := _describe_restore_wait(world):
-        reason, message = Reason.WAITING_FOR_CHECKPOINT, restore_wait
+        reason = Reason.WAITING_FOR_CHECKPOINT
+        message = restore_wait
     elif reason in (Reason.NO_PROGRESS, Reason.WAITING_FOR_CHECKPOINT):
         # The wait has ended.
-        reason, message = Reason.RESTORING, f"Starting attempt {status.attempt}."
+        reason = Reason.RESTORING
+        message = f"Starting attempt {status.attempt}."
     kind = WaitKind.INTERVENTION if reason is Reason.WAITING_FOR_CHECKPOINT else WaitKind.FIRST_STEP
     return make_wait_plan(world, kind, reason, message, status=status)
 
@@ -88,7 +91,8 @@ def _describe_training_ranks(world: World) -> str:
         return "The Ray driver has succeeded. Stopping Ray"
     if world.uses_ray:
         return f"Ray is running in {format_count(world.job.nodes, 'pod')}"
-    ranks, unreachable = world.rank_count, len(find_disconnected_pods(world))
+    ranks = world.rank_count
+    unreachable = len(find_disconnected_pods(world))
     exited = []
     if not world.job.capabilities.has_managed_loop:
         exited = [rank.rank for rank in world.ranks if rank.exit_code == 0]

@@ -52,7 +52,8 @@ object immediately, and a replacement on the same node could be assigned GPUs th
 def prepare_first_attempt(world: World) -> Plan | None:
     """Check that a new job may use its checkpoint run, and number its first attempt above all earlier ones of that
     run."""
-    job, status = world.job, world.job.status
+    job = world.job
+    status = world.job.status
     if status.attempt > 0:
         return None
     if job.spec.checkpoint is None or not job.has_store:
@@ -289,7 +290,8 @@ def wait_for_quiescence(world: World) -> Plan | None:
     An agent kills its ranks when a directive has a new attempt number. Until all have done so, a rank could still write
     a snapshot, so no checkpoint can be selected yet.
     """
-    status, reports = world.job.status, world.reports
+    status = world.job.status
+    reports = world.reports
     if status.attempt == 0:
         message = "Waiting for pod 0 to scan the store for existing checkpoints."
         return _wait_for_store(world, Reason.WAITING_FOR_AGENTS, message)
@@ -334,7 +336,9 @@ def start_ranks(world: World) -> Plan:
     if isinstance(checked, Plan):
         return checked
     world = checked
-    job, status, run = world.job, world.job.status, world.reports[0].run
+    job = world.job
+    status = world.job.status
+    run = world.reports[0].run
     if job.has_store and (plan := _wait_for_claimed_run(world, run)) is not None:
         return plan
     if run is not None and run.store is StoreState.OK:
@@ -399,7 +403,8 @@ def _mark_started(job: Job, status: JobStatus, selection: CheckpointSelection) -
 
 def _extend_lineage(job: Job, status: JobStatus, run: RunState | None) -> JobStatus:
     """Add the starting attempt to the lineage, with the samples that rollbacks have told it to skip."""
-    restored, attempts = status.restored, merge_attempts(status, run)
+    restored = status.restored
+    attempts = merge_attempts(status, run)
     skips = list(collect_skips_since(restored, attempts))
     if status.rollback is not None and status.rollback.skip is not None:
         skips.append(status.rollback.skip)

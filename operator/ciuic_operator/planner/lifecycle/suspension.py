@@ -78,7 +78,8 @@ def release_pods(world: World, cause: StopCause, summary: str, reason: Reason | 
 
     `summary` is a sentence that begins each status message. `reason` replaces the usual one of the cause.
     """
-    status, reason = world.job.status, reason or POLICIES[cause].reason
+    status = world.job.status
+    reason = reason or POLICIES[cause].reason
     pods = [pod for pod in world.pods if not world.is_gone(pod)]
     if not pods or (status.state is State.SUSPENDED and all(pod.deleting for pod in pods)):
         return None
@@ -158,7 +159,8 @@ def retry_failed_job(world: World) -> Plan | None:
 
     Its history is kept.
     """
-    job, status = world.job, world.job.status
+    job = world.job
+    status = world.job.status
     if not _is_retry_pending(job):
         return None
     if assess_checkpoint(world, StopCause.FINISH).outcome is StopResult.PENDING:
@@ -211,7 +213,8 @@ def hold_observed_generation(job: Job, status: JobStatus) -> JobStatus:
 
 def record_revision(job: Job, status: JobStatus) -> JobStatus:
     """Record the current spec in the status, unless it contains a change that has not been acted on."""
-    recorded, current = status.revision, job.revision
+    recorded = status.revision
+    current = job.revision
     if current is None or recorded == current:
         return status
     changed = list_changed_fields(recorded, current)
@@ -224,7 +227,8 @@ def record_revision(job: Job, status: JobStatus) -> JobStatus:
 
 def describe_deferred_update(world: World) -> str | None:
     """Explain why an edit or a retry is not being carried out, or return None."""
-    job, status = world.job, world.job.status
+    job = world.job
+    status = world.job.status
     if status.state is State.FAILED:
         is_unreadable = job.revision is None  # Such an edit cannot be compared with the spec that failed.
         is_edited = is_unreadable or bool(list_changed_fields(status.revision, job.revision))
@@ -262,7 +266,8 @@ def must_defer_change(world: World) -> bool:
 
 def _can_keep_pods(world: World) -> bool:
     """Return whether the job can continue without a new pod, which would be built from the new spec."""
-    status, pods = world.job.status, world.current_pods
+    status = world.job.status
+    pods = world.current_pods
     return status.attempt > 0 and bool(pods) and (status.ranks_started or len(pods) == world.job.nodes)
 
 

@@ -46,7 +46,8 @@ def plan_unmanaged(world: World, cause: str) -> Plan:
 
 
 def _plan_stop(world: World) -> Plan | None:
-    job, status = world.job, world.job.status
+    job = world.job
+    status = world.job.status
     groups = {key: state.group for key, state in world.schedulers.items() if state.group and not state.group.deleting}
     is_evicted = any(group.reserved and group.eviction is not None for group in groups.values())
     pods = [pod for pod in world.pods if not world.is_gone(pod)]
@@ -55,9 +56,11 @@ def _plan_stop(world: World) -> Plan | None:
             return None
         plan = keep_state(world)
     elif job.spec.run_policy.suspend or is_evicted or status.state is State.SUSPENDING:
-        state, reason = State.SUSPENDED, Reason.SUSPENDED
+        state = State.SUSPENDED
+        reason = Reason.SUSPENDED
         if pods:
-            state, reason = State.SUSPENDING, Reason.SUSPENDING
+            state = State.SUSPENDING
+            reason = Reason.SUSPENDING
         message = "The job was evicted by its scheduler." if is_evicted else "The job is suspended."
         plan = make_plan(world, update_status(status, wait=None), state, reason, message)
     elif status.state is not State.SUSPENDED and (failure := enforce_deadlines(world)) is not None:

@@ -35,7 +35,8 @@ def check_spec(world: World, status: JobStatus) -> Notice | None:
 
 def find_spec_error(world: World) -> tuple[Reason, str] | None:
     """Return the first problem that prevents the job from starting. A job that has active pods is never refused."""
-    job, status = world.job, world.job.status
+    job = world.job
+    status = world.job.status
     if not world.active_pods and job.claims.error:
         return Reason.POD_CONFIG_ERROR, job.claims.error
     if not world.active_pods and list_outdated_fields(job):  # No pod may be built from an invalid edit.

@@ -54,7 +54,8 @@ def _list_signaled_nodes(world: World, previous: dict[str, ExcludedNode]) -> Ite
     occupied = {pod.node for pod in world.pods}
     evicting = {pod.node for pod in world.pods if _is_being_evicted(pod)}
     for node in sorted(candidates, key=lambda node: node.name):
-        existing, signal = previous.get(node.name), node.fault_signal
+        existing = previous.get(node.name)
+        signal = node.fault_signal
         # A pod on a cordoned node stays and keeps its snapshots. A cordon together with an eviction means a drain.
         is_drained = node.cordoned and (node.name in evicting or (existing is not None and existing.terminating))
         if node.termination is not None or (is_drained and signal is None):
@@ -139,7 +140,8 @@ def _list_placed_spares(world: World) -> list[Pod]:
     """Return the spares that the scheduler has put on a usable node. They prove that there is room for a pod."""
     placed = []
     for pod in world.spares:
-        agent, node = world.agents.get(pod.uid), world.get_node(pod)
+        agent = world.agents.get(pod.uid)
+        node = world.get_node(pod)
         if node is None or node.unreachable or node.must_be_left or node.name in world.job.excluded_nodes:
             continue
         if agent is None or (agent.fresh and not describe_unusable_pod(agent.report)):

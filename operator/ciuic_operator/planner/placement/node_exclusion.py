@@ -77,7 +77,9 @@ def _may_leave_flagged_node(world: World) -> bool:
 
 def decide_exclusion(world: World, status: JobStatus, fault: Fault) -> NodeDecision:
     """Exclude the node that is blamed for a fault, if its pods can run elsewhere."""
-    node, lost, immediate = fault.node, fault.reason is Reason.POD_LOST, EXCLUDED_IMMEDIATELY.get(fault.reason)
+    node = fault.node
+    lost = fault.reason is Reason.POD_LOST
+    immediate = EXCLUDED_IMMEDIATELY.get(fault.reason)
     if fault.signature is not None and fault.scope in (Scope.CONTAINER, Scope.NODE):
         immediate = ExclusionReason.GPU_FAULT, f"the error {fault.signature.name} occurred"
     if node is None:
@@ -115,7 +117,8 @@ def _find_exclusion(status: JobStatus, node: str) -> ExcludedNode | None:
 
 def _exclude_lost_node(world: World, status: JobStatus, node: str, alternatives: Set[str]) -> NodeDecision:
     """Exclude the node of a lost pod. Kubernetes still considers it ready and would schedule the replacement there."""
-    message, note = f"its pod was lost in attempt {status.attempt}", "The replacement pod will run on another node."
+    message = f"its pod was lost in attempt {status.attempt}"
+    note = "The replacement pod will run on another node."
     required = True
     if not alternatives - _get_forbidden_nodes(world, status):
         relaxed = _relax_lost_nodes(status)
@@ -123,7 +126,8 @@ def _exclude_lost_node(world: World, status: JobStatus, node: str, alternatives:
             status = relaxed  # A node that was lost earlier and has returned is the better choice.
         else:
             # No node is free, but one that runs other pods may still have capacity.
-            required, note = False, "The replacement pod will run on another node if one has capacity."
+            required = False
+            note = "The replacement pod will run on another node if one has capacity."
     status = exclude_node(world, status, node, ExclusionReason.POD_LOST, message, required=required)
     return NodeDecision(status, excluded=True, note=note)
 
@@ -206,7 +210,8 @@ def relax_exclusions(status: JobStatus) -> JobStatus:
 def update_straggler_exclusions(world: World, status: JobStatus) -> JobStatus:
     """Exclude the node of a persistent straggler, or lift the exclusion if the job recovers before the pod has
     moved."""
-    policy, straggler = world.job.watchdog_config.replace_stragglers, status.slow_rank
+    policy = world.job.watchdog_config.replace_stragglers
+    straggler = status.slow_rank
     replaced = {entry.node for entry in status.excluded_nodes if entry.reason is ExclusionReason.STRAGGLER}
     if (policy is None and not replaced) or not _is_fully_measured(world):
         return status

@@ -138,7 +138,8 @@ def get_termination_deadline(pods: Sequence[Pod]) -> datetime | None:
 def apply_node_exclusions(world: World) -> Plan | None:
     """Before an attempt starts, replace pods on excluded nodes and unscheduled pods whose node exclusions are
     outdated."""
-    excluded, status = world.job.excluded_nodes, world.job.status
+    excluded = world.job.excluded_nodes
+    status = world.job.status
     stuck = [pod for pod in world.current_pods.values() if is_blocked_by_exclusions(world, pod)]
     if stuck:
         failed = ", ".join(exclusion.node for exclusion in status.excluded_nodes if not exclusion.terminating)
@@ -164,14 +165,16 @@ def replace_idle_pods(world: World, pods: Sequence[Pod], cause: str) -> Plan | N
         pods = [pod for pod in pods if pod.node is None or is_pod_unhealthy(world, pod)]
     if not pods:
         return None
-    status, actions = world.job.status, delete_pods(pods, cause)
+    status = world.job.status
+    actions = delete_pods(pods, cause)
     message = f"Replacing {format_count(len(pods), 'pod')} because {cause}."
     return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, actions=actions)
 
 
 def create_missing_pods(world: World) -> Plan | None:
     """Create a pod for every slot that has no active one, and clean up old terminated pods."""
-    job, status = world.job, world.job.status
+    job = world.job
+    status = world.job.status
     empty_slots = [slot for slot in range(job.nodes) if slot not in world.current_pods]
     if not empty_slots:
         return None
@@ -191,13 +194,17 @@ def create_missing_pods(world: World) -> Plan | None:
     )
     description = _name_slots(missing)
     if not world.pod_rejection:
-        state, message = starting_state(status), f"Creating {description}."
+        state = starting_state(status)
+        message = f"Creating {description}."
         return make_plan(world, status, state, Reason.CREATING_PODS, message, actions=tuple(actions), urgent=True)
-    kind, reason = WaitKind.INTERVENTION, Reason.POD_CONFIG_ERROR
+    kind = WaitKind.INTERVENTION
+    reason = Reason.POD_CONFIG_ERROR
     cause = join_sentences(f"Cannot create {description}: {world.pod_rejection}")
     explanation: str | Notice = Notice(cause, remedy=find_rejection_remedy(world.pod_rejection))
     if _may_quota_be_outdated(world):
-        kind, reason, explanation = WaitKind.PODS, Reason.CREATING_PODS, f"Creating {description}."
+        kind = WaitKind.PODS
+        reason = Reason.CREATING_PODS
+        explanation = f"Creating {description}."
     return make_wait_plan(
         world,
         kind,
@@ -287,7 +294,8 @@ def list_obsolete_pods(world: World) -> list[Pod]:
 
 def wait_for_agents(world: World) -> Plan | None:
     """Wait for all agents to connect. Report the most serious cause of delay and replace pods that are stuck."""
-    pods, agents = world.current_pods, world.slot_agents
+    pods = world.current_pods
+    agents = world.slot_agents
     disconnected = [pod for slot, pod in pods.items() if slot not in agents or not agents[slot].connected]
     if not disconnected:
         return None
@@ -309,7 +317,8 @@ def wait_for_agents(world: World) -> Plan | None:
     kind = WaitKind.PODS if reason is Reason.WAITING_FOR_PODS else WaitKind.AGENTS
     report: str | Notice = message
     if reason in ACTION_REQUIRED_REASONS:
-        kind, report = WaitKind.INTERVENTION, Notice(message, worst.slot, remedy=remedy)
+        kind = WaitKind.INTERVENTION
+        report = Notice(message, worst.slot, remedy=remedy)
     return make_wait_plan(world, kind, reason, report, pods=disconnected, recheck_after=recheck_seconds)
 
 
@@ -328,7 +337,8 @@ def _should_skip_kubelet_backoff(world: World, pod: Pod) -> bool:
 
 
 def _replace_crashed_pod(world: World, pod: Pod) -> Plan:
-    status, cause = world.job.status, "its container is in crash-loop backoff"
+    status = world.job.status
+    cause = "its container is in crash-loop backoff"
     actions = delete_pods([pod], cause)
     message = join_sentences(
         f"Replacing pod {pod.name} because {cause}. Last exit: {pod.init_error or pod.exit_message}"

@@ -65,7 +65,8 @@ def covers_new_pods(job: Job, scheduler: AnyScheduler, group: Group) -> bool:
     """Return whether a group reserves what a new pod of the job would request. This is true if no pod can be built."""
     if job.pod_error:
         return True
-    demands, key = _get_demand_cache(job.spec), (scheduler, job.quota_scheduler, group.size, job.claims)
+    demands = _get_demand_cache(job.spec)
+    key = (scheduler, job.quota_scheduler, group.size, job.claims)
     if key not in demands:
         if len(demands) > len(SCHEDULERS):  # The others are for earlier sizes.
             demands.clear()
@@ -195,14 +196,17 @@ def limit_to_quota(world: World, plan: Plan) -> Plan:
 
 
 def _list_free_indexes(world: World) -> list[int]:
-    size, holders = world.quota_size, list_quota_holders(world)
+    size = world.quota_size
+    holders = list_quota_holders(world)
     free = sorted({*range(size)} - {pod.quota_index for pod in holders})
     return free[: max(0, size - len(holders))]  # Pods count even if someone has changed their labels.
 
 
 def _assign_indexes(world: World, creations: list[CreatePod]) -> list[CreatePod]:
     """Give rank pods their own indexes, then other ones. Spares get what is left."""
-    free, assigned, others = _list_free_indexes(world), [], []
+    free = _list_free_indexes(world)
+    assigned = []
+    others = []
     for action in creations:
         if action.slot in free:
             free.remove(action.slot)

@@ -50,7 +50,8 @@ NOTICE_MARGIN_SECONDS = 30.0
 
 def promote_spares(world: World) -> Plan | None:
     """Assign spare pods to slots whose pod is missing or unscheduled."""
-    status, current = world.job.status, world.current_pods
+    status = world.job.status
+    current = world.current_pods
     missing = [slot for slot in range(world.job.nodes) if slot not in current]
     # A spare may occupy the node that an unscheduled pod is waiting for, so it replaces that pod too.
     unscheduled = [slot for slot, pod in current.items() if pod.node is None]
@@ -77,7 +78,9 @@ def promote_spares(world: World) -> Plan | None:
 
 def reconcile_spares(world: World, plan: Plan) -> Plan:
     """Create or delete spares for the spec, planned moves and growth. Ranks get nodes first, so this waits for them."""
-    status, configured, replacements = plan.status, world.job.watchdog_config.spares, count_replacements(world)
+    status = plan.status
+    configured = world.job.watchdog_config.spares
+    replacements = count_replacements(world)
     desired = max(configured, replacements) + _count_missing_nodes(world)
     if not desired and not world.spares and status.ready_spares is None:
         return plan
@@ -155,7 +158,8 @@ def _describe_problem(world: World, pod: Pod) -> str:
         if reason not in ACTION_REQUIRED_REASONS or may_scale_up:
             return ""
         return message
-    problem, preparation = describe_unusable_pod(agent.report), agent.report.preparation
+    problem = describe_unusable_pod(agent.report)
+    preparation = agent.report.preparation
     if preparation is not None and preparation.problem is not None:
         problem = preparation.problem.cause
     if not problem:
@@ -171,7 +175,8 @@ def _list_promotable(world: World) -> list[Pod]:
     has_unschedulable_pod = any(pod.unschedulable for pod in world.current_pods.values())
 
     def is_promotable(pod: Pod) -> bool:
-        agent, node = world.agents.get(pod.uid), world.get_node(pod)
+        agent = world.agents.get(pod.uid)
+        node = world.get_node(pod)
         is_stale = agent is not None and not agent.fresh
         lost = is_stale or (node is not None and node.unreachable) or _needs_replacement(world, pod)
         # A spare that cannot start may hold the only free node. In a slot, its problem is reported and retried.

@@ -10,7 +10,9 @@ from ciuic_api.wire.preflight import RDMA_PORTS, GpuFact, Preflight, PreflightPr
 from ciuic_operator.model.status import have_ranks_run
 from ciuic_operator.model.world import Pod, World
 
-MAX_FACTS, MAX_VALUES, MAX_NAMED_PODS = 20, 3, 3
+MAX_FACTS = 20
+MAX_VALUES = 3
+MAX_NAMED_PODS = 3
 _OVERRIDE = "to start anyway, set preflight.mode: Warn"
 _RECREATE = f"then suspend and resume the job; {_OVERRIDE}"
 _PIN = "pin spec.image by digest"
@@ -48,7 +50,9 @@ def compare_facts(world: World, facts: Mapping[int, Mapping[str, str]]) -> Compa
         for name, value in {**facts[pod.slot], "image": pod.image_digest}.items():
             if value and (name in groups or len(groups) < MAX_FACTS):
                 groups.setdefault(name, {}).setdefault(value, []).append(pod)
-    rows, findings, node_errors = [], [], {}
+    rows = []
+    findings = []
+    node_errors = {}
     for name, by_value in groups.items():
         if not by_value:
             continue
@@ -62,10 +66,12 @@ def compare_facts(world: World, facts: Mapping[int, Mapping[str, str]]) -> Compa
         code, severity, remedy = _RULES.get(name, _OTHER)
         if name == "MTU" and world.job.spec.network.interface is None:
             # The collective library may use another interface, and TCP adapts to the smaller MTU.
-            severity, remedy = Severity.WARNING, "set the same MTU on all nodes"
+            severity = Severity.WARNING
+            remedy = "set the same MTU on all nodes"
         if name in ("image", "Python") and have_ranks_run(world.job.status):
             # Rebuilding a tag must not stop a recovery, as long as the training libraries still match.
-            severity, remedy = Severity.WARNING, _PIN
+            severity = Severity.WARNING
+            remedy = _PIN
         differences = " and ".join(f"{value} in {describe_pods(pods)}" for value, pods in others)
         message = f"{name} is {differences}, but {common} in {format_count(len(majority), 'other pod')}"
         findings.append(PreflightProblem(code=code, message=message, remedy=remedy, severity=severity))

@@ -82,7 +82,8 @@ def run_preflight(world: World) -> Plan | World:
 
     All agents must be quiesced.
     """
-    previous, pods_hash = world.job.status.preflight, _hash_pods(world)
+    previous = world.job.status.preflight
+    pods_hash = _hash_pods(world)
     if previous is not None and previous.passed_pods_hash == pods_hash:
         return world
     assessment = assess_pods(world)
@@ -165,7 +166,8 @@ def _replace_slow_node(world: World, assessment: Assessment) -> Plan | None:
 
     Otherwise the job starts with a warning.
     """
-    policy, replacements = world.job.spec.preflight, assessment.status.replacements + 1
+    policy = world.job.spec.preflight
+    replacements = assessment.status.replacements + 1
     if policy.mode is not PreflightMode.REQUIRE or replacements > policy.max_replacements:
         return None
     knows_free_nodes = world.free_nodes or needs_free_nodes(world)
@@ -183,7 +185,8 @@ def _replace_slow_node(world: World, assessment: Assessment) -> Plan | None:
                 status, preflight=assessment.status.model_copy(update={"replacements": replacements})
             )
             count = f"This is replacement {replacements} of at most {policy.max_replacements}."
-            state, message = starting_state(status), join_sentences(finding.message, note, count)
+            state = starting_state(status)
+            message = join_sentences(finding.message, note, count)
             return make_plan(world, status, state, Reason.PREFLIGHT_FAILED, message, urgent=True)
     return None
 
@@ -223,7 +226,8 @@ def _handle_broken_gpu(world: World) -> Plan | None:
     if fault is None:
         return None
     assert fault.slot is not None
-    repair, pod = repair_hardware(world, world.job.status, fault), world.current_pods[fault.slot]
+    repair = repair_hardware(world, world.job.status, fault)
+    pod = world.current_pods[fault.slot]
     left = list_recent_exclusions(world, EXCLUSION_RETRY_SECONDS, ExclusionReason.GPU_FAULT)
     is_new = pod_age_seconds(world, pod) < startup_wait_seconds(world)
     if fault.scope is Scope.SPEC:
@@ -237,7 +241,8 @@ def _handle_broken_gpu(world: World) -> Plan | None:
             "No other node is free. The job resumes automatically when the GPU recovers or a node becomes available."
         )
     else:
-        status, notice = repair.status, fault.to_notice(repair.note)
+        status = repair.status
+        notice = fault.to_notice(repair.note)
         return make_plan(world, status, starting_state(status), Reason.GPU_FAULT, notice, urgent=True)
     return make_blocked_plan(world, Reason.GPU_FAULT, fault.to_notice(advice))
 
@@ -264,7 +269,8 @@ def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
         return make_blocked_plan(
             world, Reason.PREFLIGHT_FAILED, Notice(f"{summary} No other node is free.", remedy=remedy)
         )
-    message, actions = join_sentences(summary, note), delete_pods([pod], "its preflight checks failed")
+    message = join_sentences(summary, note)
+    actions = delete_pods([pod], "its preflight checks failed")
     return make_plan(
         world, status, starting_state(status), Reason.PREFLIGHT_FAILED, message, actions=actions, urgent=True
     )
@@ -275,21 +281,24 @@ def _move_failing_pod(world: World, pod: Pod, summary: str) -> Plan:
 
 def assess_pods(world: World) -> Assessment:
     """Select the interface, compare the pods and evaluate the benchmark. Every slot must have reported."""
-    spec, previous = world.job.spec, world.job.status.preflight or PreflightStatus()
+    spec = world.job.spec
+    previous = world.job.status.preflight or PreflightStatus()
     results = [report.preflight or Preflight() for report in world.reports.values()]
     rdma_errors = _find_mixed_transports(results)
     for slot, error in rdma_errors.items():
         others = [finding for finding in results[slot].findings if finding.code != error.code]
         results[slot] = structs.replace(results[slot], findings=(error, *others))
 
-    selection, findings = NetworkSelection(), _merge_pod_findings(world, results)
+    selection = NetworkSelection()
+    findings = _merge_pod_findings(world, results)
     if spec.network.interface == AUTO:
         selection = select_interface(results, [report.boot for report in world.reports.values()], previous.interface)
         findings += _check_selection(selection, previous)
 
     facts = {slot: result.facts for slot, result in enumerate(results)}
     facts |= {slot: facts[slot] | {"MTU": str(member.mtu)} for slot, member in enumerate(selection.members)}
-    comparison, ports = compare_facts(world, facts), compare_ports(world, results)
+    comparison = compare_facts(world, facts)
+    ports = compare_ports(world, results)
     findings = list(apply_mode((*findings, *comparison.findings, *ports.findings), spec.preflight.mode))
     errors = [finding for finding in findings if finding.severity is Severity.ERROR]
 
@@ -352,7 +361,8 @@ def _merge_pod_findings(world: World, results: Sequence[Preflight]) -> list[Pref
             groups.setdefault((finding.code, finding.severity), {}).setdefault(slot, finding)
     merged = []
     for by_slot in groups.values():
-        first, pods = next(iter(by_slot.values())), [world.current_pods[slot] for slot in by_slot]
+        first = next(iter(by_slot.values()))
+        pods = [world.current_pods[slot] for slot in by_slot]
         merged.append(structs.replace(first, message=f"in {describe_pods(pods)}, {first.message}"))
     return merged
 
@@ -367,7 +377,8 @@ def _check_selection(selection: NetworkSelection, previous: PreflightStatus) -> 
         # If earlier pods were connected, a node is at fault. Partition detection finds it once the ranks have started.
         severity = Severity.WARNING if previous.peak_megabits_per_second else Severity.ERROR
         return [PreflightProblem(code="InterfaceUnreachable", message=message, remedy=remedy, severity=severity)]
-    speed, peak = selection.candidates[0].megabits_per_second, previous.peak_megabits_per_second
+    speed = selection.candidates[0].megabits_per_second
+    peak = previous.peak_megabits_per_second
     if speed < DEGRADED_RATIO * peak:
         message = f"the best network reaches {speed} Mbit/s, but earlier pods reached {peak} Mbit/s ({reasons})"
         remedy = "repair the network of the newest pod's node, or exclude it with `kubectl deepseek avoid-node`"

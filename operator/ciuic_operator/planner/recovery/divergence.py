@@ -34,7 +34,8 @@ SCRIPT_REMEDY = (
 
 def handle_divergence(world: World) -> Plan | None:
     """Roll back, or fail the job if that is not wanted, is impossible or has not helped."""
-    status, action = world.job.status, world.job.watchdog_config.on_divergence
+    status = world.job.status
+    action = world.job.watchdog_config.on_divergence
     request = find_rollback_request(world)
     if request is None:
         return None
@@ -62,7 +63,8 @@ def handle_divergence(world: World) -> Plan | None:
 
 def find_rollback_request(world: World) -> Rollback | None:
     """Return the trainer's request, or the equivalent for a script that must be stopped."""
-    observed, action = observe_divergence(world), world.job.watchdog_config.on_divergence
+    observed = observe_divergence(world)
+    action = world.job.watchdog_config.on_divergence
     if action is None:
         must_stop = observed.is_fatal and world.job.restarts_on(Detector.ALL)
     else:
@@ -123,7 +125,8 @@ def find_step_to_pin(world: World) -> int | None:
 
 def check_script(world: World, status: JobStatus) -> Detection:
     """Warn about a script's divergence. The warning stays across restarts until an attempt is seen to be healthy."""
-    observed, warning = observe_divergence(world), find_warning(status, Reason.DIVERGING)
+    observed = observe_divergence(world)
+    warning = find_warning(status, Reason.DIVERGING)
     if not observed.cause:
         is_healthy = observed.finite_step is not None and len(world.attempt_reports) >= world.job.nodes
         return None if is_healthy else KEEP
@@ -134,7 +137,8 @@ def check_script(world: World, status: JobStatus) -> Detection:
 
 def _find_finite_checkpoint(world: World, observed: Divergence) -> CheckpointId | None:
     """Return the script's newest own checkpoint that is known to be finite. Its upload may still be running."""
-    status, reports = world.job.status, world.reports
+    status = world.job.status
+    reports = world.reports
     if observed.finite_step is None:
         return None
     run = get_run(reports)

@@ -130,7 +130,8 @@ def move_pods(world: World) -> Plan | None:
 
     A terminating node may shut down without evicting its pods, so they leave earlier if there is no capacity or time.
     """
-    status, pods = world.job.status, list_planned_moves(world)
+    status = world.job.status
+    pods = list_planned_moves(world)
     if not pods:
         return None
     if find_unsaved_snapshot(world) is not None and _is_starting(world):

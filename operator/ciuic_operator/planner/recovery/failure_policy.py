@@ -324,7 +324,8 @@ def _describe_restart(world: World, status: JobStatus) -> str:
 
 def wait_for_next_start(world: World) -> Plan | None:
     """Hold back an attempt whose pods are ready until its time has come, and keep showing the failure."""
-    status, failure = world.job.status, world.job.status.last_failure
+    status = world.job.status
+    failure = world.job.status.last_failure
     if status.next_start_time is None or failure is None:
         return None
     remaining_seconds = -seconds_since(status.next_start_time, world.now)

@@ -112,7 +112,8 @@ def _find_load_fault(world: World, slots: Iterable[int]) -> Fault | None:
             continue
         if (report.attempt, evidence.checkpoint) != (status.attempt, status.restored):
             continue
-        failure, step = evidence.load_failure, evidence.checkpoint.step
+        failure = evidence.load_failure
+        step = evidence.checkpoint.step
         cause = f"The script could not load checkpoint {step}: {failure.error}"
         if failure.is_injected:
             cause = f"DeepSeekJob made the script load checkpoint {step}, which failed: {failure.error}"
@@ -129,7 +130,8 @@ def _find_load_fault(world: World, slots: Iterable[int]) -> Fault | None:
 def handle_failed_resume(world: World) -> Plan | None:
     """End an attempt whose ranks have resumed at different steps, or that a warm restart may have kept from
     resuming."""
-    status, resume = world.job.status, world.job.status.resume
+    status = world.job.status
+    resume = world.job.status.resume
     if resume is None or (resume.attempt, resume.outcome) != (status.attempt, ResumeOutcome.FAILED):
         return None
     # A script that has merely started again is healthy, so it must not reach the limit.
@@ -152,7 +154,8 @@ def _restart_unresumed(world: World, fault: Fault) -> Plan:
 
 def handle_lost_pods(world: World) -> Plan | None:
     """End the current attempt if a pod is lost, then delete that pod so that it is recreated."""
-    status, failure = world.job.status, world.job.status.last_failure
+    status = world.job.status
+    failure = world.job.status.last_failure
     unresponsive = find_lost_pods(world)
     if not unresponsive and failure is not None and failure.reason == Reason.POD_LOST and not status.ranks_started:
         # This pod already caused the restart and has sent no heartbeat since, so a shorter timeout applies.

@@ -66,10 +66,12 @@ def handle_hang(world: World) -> Plan | None:
 
 def _judge_stall(world: World, stall: Stall, summary: str, diagnostics: Mapping[int, Diagnostics]) -> Plan:
     """Restart the job if the diagnostics of a stall confirm a fault, and otherwise say why it keeps waiting."""
-    job, status = world.job, world.job.status
+    job = world.job
+    status = world.job.status
     stacks = [stack for bundle in diagnostics.values() for stack in bundle.stacks]
     verdict = assess_stall(world, stall, stacks)
-    suspect, fault = verdict.suspect, None
+    suspect = verdict.suspect
+    fault = None
     if stall.seconds >= stall.limit_seconds and math.isfinite(verdict.hang_seconds):
         fault = _find_driver_fault(world, summary, suspect) or _find_network_fault(world, stall, summary)
     if fault is None and _is_storage_outage(world, stacks, suspect):
@@ -259,7 +261,8 @@ def _describe_stall(world: World, stall: Stall) -> str:
 
 def _describe_verdict(verdict: StallAssessment) -> str:
     """Explain why a stall is not treated as a hang yet."""
-    suspect, evidence = verdict.suspect, "Stack traces show no suspect rank."
+    suspect = verdict.suspect
+    evidence = "Stack traces show no suspect rank."
     if suspect is not None and suspect.rank is not None:
         evidence = f"{suspect.label} may be blocking the other ranks: {suspect.explanation}"
     if verdict.is_extended:

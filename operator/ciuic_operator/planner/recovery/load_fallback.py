@@ -71,7 +71,8 @@ def select_with_fallback(world: World, status: JobStatus) -> tuple[JobStatus, Ch
     selection = select_checkpoint(status, dict(world.reports), job.nodes, job.has_store, job.local_tier)
     if selection.verdict is StartDecision.WAIT or not status.quarantined:
         return status, selection
-    passed_over, committed = status.quarantined[-1], status.last_committed
+    passed_over = status.quarantined[-1]
+    committed = status.last_committed
     has_just_failed = bool(status.lineage) and status.lineage[-1].restored in get_quarantined(status)
     if selection.checkpoint is None and passed_over.is_injected and has_just_failed:
         status = abandon_checkpoints(status, status.attempt - 1)
@@ -90,7 +91,8 @@ def check_abandoned_resumes(_world: World, status: JobStatus) -> Detection:
     """Warn that the job has started over. The warning stays, and its alert is repeated if that happens again."""
     if not status.abandoned_attempt or not status.quarantined:
         return None
-    findings, warning = (str(status.abandoned_attempt),), find_warning(status, Reason.RESUME_ABANDONED)
+    findings = (str(status.abandoned_attempt),)
+    warning = find_warning(status, Reason.RESUME_ABANDONED)
     if warning is not None and warning.findings == findings:
         return KEEP
     return Notice(_describe(status), findings=findings)
@@ -110,7 +112,8 @@ def reconsider_checkpoints(status: JobStatus) -> JobStatus:
 
 def order_pins(status: JobStatus, *, is_resume_judged: bool) -> PinOrders:
     """Name the checkpoints that retention must keep, because training may not have continued from them."""
-    resume, abandoned = status.resume, tuple(sorted(get_quarantined(status), reverse=True))
+    resume = status.resume
+    abandoned = tuple(sorted(get_quarantined(status), reverse=True))
     if resume is None or not is_resume_judged:
         return PinOrders(abandoned=abandoned)
     restored = resume.base if resume.is_automatic else resume.checkpoint

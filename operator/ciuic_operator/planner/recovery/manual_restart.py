@@ -27,7 +27,8 @@ def handle_restart_request(world: World) -> Plan | None:
         return None
     if any(not is_stopping or fault.reason not in EXIT_REASONS for fault in find_faults(world)):
         return None
-    options, cause = job.restart_options, "A manual restart was requested."
+    options = job.restart_options
+    cause = "A manual restart was requested."
     if options.step is not None:  # A save would be useless, and could make retention delete the chosen checkpoint.
         cause = f"A manual restart from step {options.step} was requested."
     elif options.is_forced:

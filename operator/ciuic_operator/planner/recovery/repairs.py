@@ -99,7 +99,8 @@ def order_container_repair(world: World, status: JobStatus, fault: Fault) -> tup
     action = _get_next_action(status, fault.slot)
     if action is None or fault.slot not in world.reports:
         return status, ""
-    ordered, now = {}, timestamp(world.now)
+    ordered = {}
+    now = timestamp(world.now)
     for pod in _list_affected_pods(world, fault):
         if _get_next_action(status, pod.slot) is action:
             boot = world.reports[pod.slot].boot
@@ -130,7 +131,8 @@ def remove_ended_repairs(world: World, plan: Plan) -> Plan:
 
 def find_containers_to_restart(world: World) -> dict[int, str]:
     """Return the boot ID of each agent that must exit, by slot."""
-    status, reports = world.job.status, world.reports
+    status = world.job.status
+    reports = world.reports
     if status.ranks_started:
         return {}
     boots = {}

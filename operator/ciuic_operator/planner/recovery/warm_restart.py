@@ -94,7 +94,8 @@ def should_keep_warm(world: World) -> bool:
 
     Only the fork point keeps such a command from running the user's code, so a pod must have shown that it has one.
     """
-    command, status = world.job.spec.command, world.job.status
+    command = world.job.spec.command
+    status = world.job.status
     if command is None or status.state in INACTIVE_STATES or _find_setting(world, status) is not None:
         return False
     if status.stop is not None and status.stop.cause not in (StopCause.DRAIN, StopCause.REPLACEMENT):

@@ -21,7 +21,8 @@ from ciuic_operator.planner.checkpoints.requests import UPLOADS_PER_DRAIN, saves
 from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds
 from ciuic_operator.pods.sizing import TERMINATION_GRACE_SECONDS, termination_grace_seconds
 
-EARLY_NOTICE_SECONDS, STARTUP_SECONDS = 10.0, 600.0
+EARLY_NOTICE_SECONDS = 10.0
+STARTUP_SECONDS = 600.0
 """The status shows that nothing is saved yet after the first time. Without a step, the script may be loading or
 compiling until the second."""
 UNUSED_SECONDS = 1800.0
@@ -173,7 +174,8 @@ def check_grace_period(world: World, status: JobStatus) -> Detection:
     if status.state in INACTIVE_STATES:
         return None
     seconds = max((report.upload.duration_seconds for report in world.reports.values()), default=0.0)
-    step_seconds, period_seconds = get_step_seconds(world), termination_grace_seconds(world.job)
+    step_seconds = get_step_seconds(world)
+    period_seconds = termination_grace_seconds(world.job)
     needed_seconds = step_seconds + UPLOADS_PER_DRAIN * seconds
     is_step_too_long = step_seconds > rank_grace_seconds(world)
     before = find_warning(status, Reason.GRACE_PERIOD_TOO_SHORT)
@@ -193,7 +195,8 @@ def check_grace_period(world: World, status: JobStatus) -> Detection:
 
 def report_drain_loss(world: World, plan: Plan) -> Plan:
     """Record the grace period of a drain, and explain the loss if the next attempt has to repeat steps."""
-    status, deadline = plan.status, plan.status.drain_deadline
+    status = plan.status
+    deadline = plan.status.drain_deadline
     if plan.reason is Reason.DRAINING and (deadline is None or deadline.attempt != status.attempt):
         return _record_deadline(world, plan)
     lost = status.lost_steps - world.job.status.lost_steps

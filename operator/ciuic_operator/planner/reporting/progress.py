@@ -73,7 +73,8 @@ def aggregate_reports(world: World) -> JobStatus:
     This is the first step of every pass, so that all rules see the same facts. Nothing is persisted yet.
     """
     world = world.with_status(_update_resume(world))  # The step numbers depend on it.
-    status, reports = refresh_exclusions(world), world.reports
+    status = refresh_exclusions(world)
+    reports = world.reports
     connected = sum(agent.connected for agent in world.slot_agents.values())
     status = set_observed_generation(update_status(status, ready_pods=connected), world.job.generation)
     status = update_status(status, has_early_edit=has_early_edit(world.job))
@@ -106,7 +107,8 @@ def _update_steps(world: World, status: JobStatus) -> JobStatus:
     if leader.metrics.is_step_from_log:
         return status
 
-    step, steps_per_second = leader.metrics.step, leader.metrics.steps_per_second
+    step = leader.metrics.step
+    steps_per_second = leader.metrics.steps_per_second
     is_counted = any(rank.relative_step for rank in leader.ranks)
     if is_counted:
         step += get_counting_origin(status)
@@ -203,12 +205,14 @@ def _check_slow_uploads(world: World, status: JobStatus, *, was_slow: bool) -> N
             cause = "The script saves checkpoints faster than they are uploaded to the store."
             return Notice(cause, findings=(UploadHealth.SLOW,))
         return None
-    training, steps_behind = world.job.spec.training, status.step or 0
+    training = world.job.spec.training
+    steps_behind = status.step or 0
     if status.last_committed is not None:
         steps_behind -= status.last_committed.step
     # One late upload does not clear the warning. The store must have the newest checkpoint or be less than a minute
     # behind.
-    leader, steps_per_second = world.reports.get(0), 0.0
+    leader = world.reports.get(0)
+    steps_per_second = 0.0
     if leader is not None and leader.metrics is not None:
         steps_per_second = leader.metrics.steps_per_second or 0.0
     is_still_slow = was_slow and steps_behind >= STALE_SECONDS * steps_per_second
@@ -303,7 +307,8 @@ def _select_newest_checkpoint(
     world: World, status: JobStatus, snapshot: CheckpointId | None, tier: Tier
 ) -> ObservedCheckpoint | None:
     """Return the newer of the latest complete snapshot and the latest checkpoint committed to the store."""
-    committed, previous = status.last_committed, status.last_checkpoint
+    committed = status.last_committed
+    previous = status.last_checkpoint
     if snapshot is None and not world.job.has_store:
         return previous  # Only a new pod can tell whether the checkpoint has outlived the old one.
     if snapshot is None or (committed is not None and committed.step >= snapshot.step):
@@ -315,7 +320,8 @@ def _select_newest_checkpoint(
 
 
 def _update_phase_durations(world: World, status: JobStatus) -> JobStatus:
-    reports, key = world.attempt_reports, hash_timing_fields(world.job.spec)
+    reports = world.attempt_reports
+    key = hash_timing_fields(world.job.spec)
     if status.phase_durations_hash != key:
         status = update_status(status, phase_durations=(), longest_pause_seconds=None, phase_durations_hash=key)
     pause_seconds = update_longest_pause(
@@ -329,7 +335,8 @@ def _update_phase_durations(world: World, status: JobStatus) -> JobStatus:
 
 def _update_diagnostics_uris(status: JobStatus, reports: Mapping[int, Report]) -> JobStatus:
     """Attach diagnostics URIs to the last failure and the NoProgress warning, ignoring those from earlier stalls."""
-    failure, number = status.last_failure, status.diagnostics_request_id
+    failure = status.last_failure
+    number = status.diagnostics_request_id
     stalled = find_warning(status, Reason.NO_PROGRESS)
     if failure is not None:
         numbers = {0}  # An agent collects these by itself when a rank fails.
@@ -375,10 +382,14 @@ def _preview_restart(job: Job, status: JobStatus, leader: Report | None) -> Rest
         return None
     if leader is None or leader.checkpoint_use is None or leader.attempt != status.attempt or not status.ranks_started:
         return status.on_restart
-    newest, words = leader.checkpoint_use.newest, job.spec.full_command
-    variables, path, adapter = build_resume_variables("", None), None, None
+    newest = leader.checkpoint_use.newest
+    words = job.spec.full_command
+    variables = build_resume_variables("", None)
+    path = None
+    adapter = None
     if newest is not None:
-        variables, path = build_resume_variables(newest.path, newest.step), newest.path[:COMMAND_MAX] or None
+        variables = build_resume_variables(newest.path, newest.step)
+        path = newest.path[:COMMAND_MAX] or None
         if newest.has_resume_args:
             words = (*words, *build_resume_args(job.spec))
         is_doubted = any(finding.affects_resume for finding in leader.checkpoint_use.findings)

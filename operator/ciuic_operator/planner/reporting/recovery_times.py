@@ -28,7 +28,8 @@ def update_accounting(world: World, plan: Plan) -> Plan:
 
     A finished stage is persisted immediately to keep its duration accurate.
     """
-    before, after = world.job.status, plan.status
+    before = world.job.status
+    after = plan.status
     if before.state in TERMINAL:
         return plan
     after = _mark_false_positive(world, after)
@@ -89,7 +90,8 @@ def _update_recovery(world: World, after: JobStatus, lost: int | None) -> JobSta
     entry = after.last_failure
     if entry is None or entry.recovered or entry.stages is None or entry.failed_at is None:
         return after
-    recorded, failed_at = entry.stages, entry.failed_at
+    recorded = entry.stages
+    failed_at = entry.failed_at
     if not follows_failure(after, entry):
         return after  # The job was not restarted, or it was suspended in between.
     # A script without a restored checkpoint may load its own, so its starting point is unknown.
@@ -160,12 +162,14 @@ def _is_first_step(before: JobStatus, after: JobStatus) -> bool:
 
 def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobStatus:
     """Record the steps, restores and suspensions of this pass, and compute the job's ETTR from the result."""
-    record, completed = before.goodput, world.completed_step or 0
+    record = before.goodput
+    completed = world.completed_step or 0
     if record is None:
         if not after.ranks_started:
             return after
         record = goodput.start_accounting(world.now, max(get_restored_step(after), completed))
-    failure, until = _find_new_failure(before, after), world.now
+    failure = _find_new_failure(before, after)
+    until = world.now
     if failure is not None and failure.failed_at:
         until = parse_time(failure.failed_at)
     capabilities = world.job.capabilities
@@ -222,7 +226,8 @@ def _record_script_resume(world: World, record: Goodput, after: JobStatus) -> tu
 
 def _count_approximate_loss(world: World, after: JobStatus) -> JobStatus:
     """Count the steps that a script without step numbers repeats, once it is known to have loaded the checkpoint."""
-    entry, origin = after.last_failure, get_counting_origin(after)
+    entry = after.last_failure
+    origin = get_counting_origin(after)
     if entry is None or entry.resume is None or entry.lost_steps is not None or not (world.counts_steps and origin):
         return after
     if entry.resume.attempt != after.attempt or entry.resume.outcome not in CONTINUED:
@@ -233,7 +238,8 @@ def _count_approximate_loss(world: World, after: JobStatus) -> JobStatus:
 
 def _find_new_failure(before: JobStatus, after: JobStatus) -> Failure | None:
     """Return the failure that this status update adds, if any. Each attempt has at most one failure."""
-    newest, recorded = after.last_failure, before.last_failure
+    newest = after.last_failure
+    recorded = before.last_failure
     if newest is None or (recorded is not None and newest.attempt <= recorded.attempt):
         return None
     return newest

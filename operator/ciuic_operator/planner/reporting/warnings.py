@@ -142,7 +142,8 @@ def _check_receivers(world: World, status: JobStatus) -> Notice | None:
 
 def _check_ignored_spec(world: World, status: JobStatus) -> Notice | None:
     """Report the settings that cannot be applied to a running job. They never stop training."""
-    job, deferred = world.job, describe_deferred_update(world)
+    job = world.job
+    deferred = describe_deferred_update(world)
     if job.status.attempt == 0 or job.status.state in (*TERMINAL, State.SUSPENDED):
         return Notice(deferred) if deferred else check_edit_of_failed_job(job)
     messages = [deferred] if deferred else [message for _, message in job.problems]

@@ -151,10 +151,12 @@ class Authenticator:
     def check(self, peer: Peer) -> None:
         """Raise Refused unless the peer is still a current pod of its job. This makes no API calls."""
         # Read the labels again: they change when a spare is promoted.
-        record, job = self.find_pod(peer.pod_uid), self.find_job(peer.job_uid)
+        record = self.find_pod(peer.pod_uid)
+        job = self.find_job(peer.job_uid)
         if record is None:
             raise Refused(403, "gone-pod", f"pod {peer} was deleted", str(peer))
-        slot, incarnation = record.pod.slot, record.pod.incarnation
+        slot = record.pod.slot
+        incarnation = record.pod.incarnation
         if slot == NO_SLOT or incarnation < 0:
             raise Refused(403, "no-slot", f"pod {peer} has no valid slot and incarnation labels", str(peer))
         if job is None and self.clock() - self._started_at < JOB_SYNC_SECONDS:

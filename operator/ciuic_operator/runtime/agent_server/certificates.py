@@ -71,7 +71,8 @@ def build_credentials(data: Mapping[str, bytes], host: str, now: datetime) -> Cr
 
 def verify_credentials(credentials: Credentials, host: str) -> None:
     """Run an agent's TLS handshake in memory, and raise ValueError if it fails."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     try:
         server = server_context(credentials.server).wrap_bio(to_server, to_client, server_side=True)
     except ssl.SSLError as error:

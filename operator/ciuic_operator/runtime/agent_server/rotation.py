@@ -58,7 +58,8 @@ POLL_SECONDS = 10.0
 MAX_OVERLAP_PERIODS = 10
 """After this many overlap periods, the new certificate is served even if some pods could not be updated."""
 CONCURRENT_UPDATES = 8
-SOURCE_HASH_KEY, PEER_SECRET_KEY = "source-hash", "peer-secret"
+SOURCE_HASH_KEY = "source-hash"
+PEER_SECRET_KEY = "peer-secret"
 
 
 @dataclass(frozen=True)
@@ -132,7 +133,8 @@ class CertificateRotator:
         if current is None or not self._must_wait(current, desired):
             if desired != current:
                 await self._save_state(state, desired)
-            current, self._overlap = desired, None
+            current = desired
+            self._overlap = None
         self.ca_bundle = merge_bundles(current.credentials.ca_pem, desired.credentials.ca_pem).decode()
         if current != self._served:
             self._served, self._served_context = current, server_context(current.credentials.server)
@@ -141,7 +143,8 @@ class CertificateRotator:
 
     async def update_pods(self, pods: Iterable[PodRecord]) -> None:
         """Write the bundle to the pods that have another one."""
-        bundle, bundle_hash = self.ca_bundle, hash_ca_bundle(self.ca_bundle)
+        bundle = self.ca_bundle
+        bundle_hash = hash_ca_bundle(self.ca_bundle)
         outdated = [record for record in pods if record.ca_bundle_hash != bundle_hash]
         if not outdated:
             return
@@ -173,7 +176,8 @@ class CertificateRotator:
         trusted = current.credentials.ca_pem
         if merge_bundles(trusted, desired.credentials.ca_pem) == trusted:
             return False
-        now, period_seconds = self._clock(), self._config.ca_overlap_seconds
+        now = self._clock()
+        period_seconds = self._config.ca_overlap_seconds
         if self._overlap is None or self._overlap.certificate != desired:
             log.info(
                 "the agent server has a new CA, which is used once all pods have had it for %.0f s", period_seconds

@@ -41,7 +41,8 @@ ROUTINE_REJECTIONS = frozenset({"gone-job", "gone-pod", "replaced-pod"})
 """These rejections occur in normal operation, because an agent keeps reconnecting until its pod has terminated."""
 ROUTINE_REPORTS_PER_SECOND = 2000
 """Agents are asked to slow down their routine reports, as far as they may, to keep the total below this rate."""
-QUIET_STEP_SECONDS, AGENTS_PER_QUIET_STEP = 5.0, 1500
+QUIET_STEP_SECONDS = 5.0
+AGENTS_PER_QUIET_STEP = 1500
 """The time between keepalives grows by one step for this many agents."""
 SPEED_CHECK_SECONDS = 3.0
 """A quiet job is planned this long after a rank's speed has changed, so that noisy measurements cause few passes."""
@@ -177,7 +178,8 @@ class AgentServer:
         """
         before = self._directives.get(job_uid, {})
         after: dict[str, _PublishedDirective] = {}
-        intervals, now = compute_intervals(self.connected), time.monotonic()
+        intervals = compute_intervals(self.connected)
+        now = time.monotonic()
         for uid, received in self._reports.get(job_uid, {}).items():
             if uid not in directives or not directives[uid].idle_limit_seconds:
                 received.contact.end_quiet(now)
@@ -285,7 +287,8 @@ class AgentServer:
         )
         if not socket.can_prepare(request).ok:
             return web.Response(status=400, text="this endpoint requires a WebSocket connection")
-        stream, now = Connection.of(request), time.monotonic()
+        stream = Connection.of(request)
+        now = time.monotonic()
         is_rare = now - self._connected_at.get(peer.pod_uid, -math.inf) >= FREE_RECONNECT_SECONDS
         if not stream.trust(peer.namespace, refunds_rate=is_rare):
             return web.Response(status=429, text=f"namespace {peer.namespace} has too many connections")
@@ -328,7 +331,8 @@ class AgentServer:
 
         Each report is answered with the latest directive.
         """
-        socket, peer = connection.socket, connection.peer
+        socket = connection.socket
+        peer = connection.peer
         rate = self.limits[peer.namespace].report_bytes
         own_rate = PodLimit(rate)
         while True:
@@ -380,7 +384,8 @@ class AgentServer:
             message = f"the report has incarnation {report.incarnation}, which does not match pod {peer}"
             raise Refused(403, "wrong-incarnation", message, str(peer))
 
-        now, before = time.monotonic(), None
+        now = time.monotonic()
+        before = None
         received = self._find_report(peer)
         if received is None:
             received = _ReceivedReport(peer, Contact.begin(report, now), memory_bytes=0)

@@ -35,7 +35,8 @@ from .objects import ASCEND_LABEL, STOP_DEADLINE_SECONDS, PodRecord, parse_pod
 from .transport import MAX_OBJECT_BYTES, Query, Transport
 
 JsonObject = dict[str, Any]
-PAGE_SIZE, JOB_PAGE_SIZE = 500, 100
+PAGE_SIZE = 500
+JOB_PAGE_SIZE = 100
 MAX_PAGE_BYTES = 4 * 1024**2
 """A larger page is requested again with fewer objects. This leaves 8 KiB for each object of a full page."""
 MAX_EVENT_LIST_BYTES = 1024**2
@@ -196,7 +197,8 @@ class Kube:
 
     async def list_job_keys_in(self, namespace: str) -> tuple[int, tuple[JobKey, ...]]:
         """List the metadata of the jobs in one namespace, or in ALL_NAMESPACES."""
-        version, keys = 0, list[JobKey]()
+        version = 0
+        keys = list[JobKey]()
         async for page in self.pages(JOBS, namespace, METADATA_LIST, page_size=JOB_PAGE_SIZE):
             version = int(page.metadata.resource_version)
             keys += [_decode_job_item(raw).metadata for raw in page.items or ()]
@@ -270,7 +272,9 @@ class Kube:
 
         Its items are freed before the next page is read. Raises Gone if the continue token expires.
         """
-        path, count, position = resource.path(namespace), page_size, list[tuple[str, str]]()
+        path = resource.path(namespace)
+        count = page_size
+        position = list[tuple[str, str]]()
         while True:
             query = [("limit", str(count)), *position, *_selector(resource)]
             max_bytes = MAX_PAGE_BYTES if count > 1 else MAX_OBJECT_BYTES
@@ -283,7 +287,8 @@ class Kube:
                     raise
                 count = max(1, count // 8)
                 continue
-            page, page_bytes = _decode_page(content), len(content)
+            page = _decode_page(content)
+            page_bytes = len(content)
             del content
             yield page
             if page.items:

@@ -245,7 +245,8 @@ class Watch(Generic[R]):
                 version = await self._follow(version)
                 self._failures = 0
             except WatchTimeout:
-                version, timed_out = None, True
+                version = None
+                timed_out = True
             except Gone as error:
                 version = None
                 self._failures += 1
@@ -270,7 +271,8 @@ class Watch(Generic[R]):
 
     async def _list(self, after_timeout: bool) -> str:
         listed: set[str] = set()
-        version, changes = "", 0
+        version = ""
+        changes = 0
         async for page in self._pages():
             for record in filter(None, map(self._try_parse, page.items or ())):
                 changes += self._store.put(record)

@@ -70,7 +70,8 @@ class LeaseThread:
 
     def __init__(self, stall_seconds: float) -> None:
         self._stall_seconds = stall_seconds
-        self._main_loop, self._main_thread_id = asyncio.get_running_loop(), threading.get_ident()
+        self._main_loop = asyncio.get_running_loop()
+        self._main_thread_id = threading.get_ident()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run_loop, name="lease", daemon=True)
         self._record_heartbeat()
@@ -170,7 +171,8 @@ class Lease:
                         if release != self._release:
                             raise LeaseRefused(_describe_conflict(holder, release))
                         on_standby()
-                    seen, seen_at = (holder, renewed), self._clock()
+                    seen = (holder, renewed)
+                    seen_at = self._clock()
                     waits.log(f"waiting for the Lease held by {holder}", level=logging.INFO)
                 elif await self._is_abandoned(body, self._clock() - seen_at, duration_seconds):
                     log.info(
@@ -244,12 +246,15 @@ class Lease:
     async def _hold(self, old: JsonObject | None) -> None:
         """Write the Lease with this process as its holder. The duration counts from before the request."""
         now = self._clock()
-        held_until, expires_at = now + self._duration_seconds * HELD_FRACTION, now + self._duration_seconds
+        held_until = now + self._duration_seconds * HELD_FRACTION
+        expires_at = now + self._duration_seconds
         # A shorter duration applies at once, because it may be stored although the response is lost.
-        self._held_until, self._expires_at = min(self._held_until, held_until), min(self._expires_at, expires_at)
+        self._held_until = min(self._held_until, held_until)
+        self._expires_at = min(self._expires_at, expires_at)
         write = self._client.create_lease if old is None else self._client.update_lease
         self._body = await self._request(partial(write, self._build_body(old)))
-        self._held_until, self._expires_at = held_until, expires_at
+        self._held_until = held_until
+        self._expires_at = expires_at
 
     async def _clear_holder(self, old: JsonObject) -> None:
         body = {**old, "spec": {**old["spec"], "holderIdentity": ""}}

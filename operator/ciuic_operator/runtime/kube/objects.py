@@ -228,7 +228,9 @@ class AscendRecord:
     signals: tuple[Signal, ...]
 
 
-ASCEND_NAMESPACE, ASCEND_LABEL, ASCEND_NAME_PREFIX = "kube-system", "mx-consumer-cim", "mindx-dl-deviceinfo-"
+ASCEND_NAMESPACE = "kube-system"
+ASCEND_LABEL = "mx-consumer-cim"
+ASCEND_NAME_PREFIX = "mindx-dl-deviceinfo-"
 """Ascend's device plugin keeps one ConfigMap for each node, whose name follows the prefix."""
 ASCEND_DEVICES_ANNOTATION = "huawei.com/AscendReal"
 
@@ -265,7 +267,8 @@ def parse_pod(raw: bytes | msgspec.Raw) -> PodRecord:
 
 def _summarize_pod(pod: _Pod) -> Pod:
     """Return what the planner needs to know about a pod and its trainer container."""
-    meta, container = pod.metadata, _get_trainer_status(pod)
+    meta = pod.metadata
+    container = _get_trainer_status(pod)
     init = _find_blocking_init_container(pod, container) or _Container(name="")
     waiting = init.state.waiting or container.state.waiting or _Waiting()
     terminated = container.state.terminated

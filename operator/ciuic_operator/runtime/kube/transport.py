@@ -179,7 +179,8 @@ async def split_lines(chunks: AsyncIterable[bytes]) -> AsyncGenerator[bytes]:
     async for chunk in chunks:
         *ends, rest = chunk.split(b"\n")
         for end in ends:
-            line, parts = b"".join((*parts, end)), []
+            line = b"".join((*parts, end))
+            parts = []
             yield line
         parts.append(rest)
 

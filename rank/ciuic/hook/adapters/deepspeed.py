@@ -90,7 +90,8 @@ def writing_pointer_last(engine: Any) -> Iterator[None]:
 
     An error before its barrier would block the other ranks.
     """
-    original, pointers = engine.save_checkpoint, []
+    original = engine.save_checkpoint
+    pointers = []
 
     @functools.wraps(original)
     def save(directory: Any, tag: object = None, *args: Any, **kwargs: Any) -> Any:

@@ -107,7 +107,8 @@ def _may_save_rank_locally(original: Callable[..., Any], args: tuple[Any, ...], 
 @passing_errors()
 def _save_rank_locally(original: Callable[..., Any], kwargs: dict[str, Any]) -> Any:
     """Save without the common plan. Like an ordinary save, this raises the error of any rank in all of them."""
-    group_class, results = sys.modules[f"{NAME}.utils"]._DistWrapper, []
+    group_class = sys.modules[f"{NAME}.utils"]._DistWrapper
+    results = []
     rank_local_saves.was_used = True
     # A rank that fails would not reach DCP's barrier, and a slow one would take the first rank's files for an older
     # save.
@@ -184,7 +185,8 @@ def _read_data(original: Callable[..., Any], reader: Any, /, *args: Any, **kwarg
     directory = _get_local_path(getattr(reader, "path", None))
     if directory is None or not hasattr(reader, "storage_data"):
         return original(reader, *args, **kwargs)
-    locations, plan = reader.storage_data, get_argument(args, kwargs, 0, "plan")
+    locations = reader.storage_data
+    plan = get_argument(args, kwargs, 0, "plan")
     if _is_rank_local(reader):
         require_whole_shards(get_argument(args, kwargs, 1, "planner").state_dict, plan)
     try:
@@ -254,7 +256,8 @@ class TorchtitanLoop:
             result = original(manager, *args, **kwargs)
         else:
             # `load_step` selects the checkpoint of the first start, and the folder may be named after the time.
-            configured, manager.folder = manager.folder, str(Path(restored).parent)
+            configured = manager.folder
+            manager.folder = str(Path(restored).parent)
             try:
                 with checkpoints.loading():
                     result = original(manager, step=int(number[1]))
@@ -359,7 +362,9 @@ class TorchtitanLoop:
 
     def end(self) -> None:
         if self._step is not None:
-            self._step, self._saved_step, self._is_offered = None, None, False
+            self._step = None
+            self._saved_step = None
+            self._is_offered = False
             save_requests.withdraw()
             pipeline_metrics.collect_loss()
             checkpoints.end_stage()

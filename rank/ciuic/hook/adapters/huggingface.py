@@ -94,7 +94,8 @@ class _Session:
         self.is_resumed = checkpoint is not None
         if checkpoint is not None:
             args, kwargs = replace_argument(args, kwargs, 0, "resume_from_checkpoint", checkpoint)
-        outer_loop, self._loop = self._loop, _Loop(trainer, trial, self)
+        outer_loop = self._loop
+        self._loop = _Loop(trainer, trial, self)
         try:
             with checkpoints.loading(*_LOADERS):
                 result = original(trainer, *args, **kwargs)
@@ -213,7 +214,8 @@ class _Session:
         """Report the checkpoint that was written last, if there is one. A resume also needs the best one."""
         if self._written is None:
             return
-        (path, state), self._written = self._written, None
+        (path, state) = self._written
+        self._written = None
         best = getattr(state, "best_model_checkpoint", None)
         step = int(path.name.rpartition("-")[2])
         companions = [best] if best and Path(best) != path else []
@@ -233,7 +235,8 @@ class _Session:
             if self._loop is not None and getattr(self._loop.trainer, "callback_handler", None) is handler:
                 self._loop.observe(event)
             return original(handler, *args, **kwargs)
-        written, self._written = self._written, None  # If a callback fails, the save never finishes.
+        written = self._written
+        self._written = None  # If a callback fails, the save never finishes.
         with checkpoints.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
             result = original(handler, *args, **kwargs)
         self._written = written
@@ -286,11 +289,13 @@ class _Loop:
             self._offer()
             checkpoints.state.check_load(self.trainer.optimizer)
         elif event == "on_step_end":
-            self._has_new_step, self._has_epoch_ended = True, False
+            self._has_new_step = True
+            self._has_epoch_ended = False
         elif event == "on_epoch_end":
             self._has_epoch_ended = True
             if not self._is_last_step_of_epoch and not self.trainer.control.should_training_stop:
-                self._is_offered, self._early_end_step = False, min(self._early_end_step, state.global_step)
+                self._is_offered = False
+                self._early_end_step = min(self._early_end_step, state.global_step)
                 save_requests.decline(*_ENDED_EARLY)
         elif event == "on_train_end":
             self._is_offered = False
@@ -321,7 +326,8 @@ class _Loop:
     @guarded
     def find_defect(self) -> CauseAndRemedy | None:
         """Return why a resume from the current step would be inexact, or None if no such cause is known."""
-        trainer, state = self.trainer, self.trainer.state
+        trainer = self.trainer
+        state = self.trainer.state
         if state.global_step >= state.max_steps:
             return None
         if not all(hasattr(callback, "state") for callback in self._list_early_stopping_callbacks()):
@@ -409,7 +415,8 @@ class _Loop:
 
     def _has_unused_generations(self) -> bool:
         """Return whether an online trainer of TRL holds generated samples for the next step. It does not save them."""
-        state, arguments = self.trainer.state, self.trainer.args
+        state = self.trainer.state
+        arguments = self.trainer.args
         reuses = (getattr(arguments, "steps_per_generation", 1) or 1) * (getattr(arguments, "num_iterations", 1) or 1)
         return bool(state.global_step * arguments.gradient_accumulation_steps % reuses)
 
@@ -417,14 +424,19 @@ class _Loop:
         """Make the Trainer conclude the step once more, now only with a save."""
         assert self._conclude is not None
         control = self.trainer.control
-        control.should_save, control.should_log, control.should_evaluate = True, False, False
+        control.should_save = True
+        control.should_log = False
+        control.should_evaluate = False
         self._conclude()
 
     def _save_automatically(self, directory: Path) -> Path:
         """Run `_save_checkpoint`, which a subclass may extend, with copies of the arguments and the state."""
         trainer = self.trainer
-        arguments, state = copy.copy(trainer.args), copy.copy(trainer.state)
-        arguments.output_dir, arguments.push_to_hub, arguments.save_total_limit = str(directory), False, None
+        arguments = copy.copy(trainer.args)
+        state = copy.copy(trainer.state)
+        arguments.output_dir = str(directory)
+        arguments.push_to_hub = False
+        arguments.save_total_limit = None
         state.stateful_callbacks = copy.deepcopy(getattr(state, "stateful_callbacks", None))
         path = directory / f"checkpoint-{state.global_step}"
         with ExitStack() as stack:
@@ -509,7 +521,8 @@ def _estimate_bytes(trainer: Any) -> int:
 
 def _measure_state_bytes(trainer: Any) -> tuple[int, int]:
     """Return the size of the weights that a checkpoint holds, and of their optimizer's state, over all ranks."""
-    model, plugin = trainer.model, _get_fsdp_plugin(trainer)
+    model = trainer.model
+    plugin = _get_fsdp_plugin(trainer)
     # The parameters of FSDP 1 show only their local part.
     is_partial = plugin is not None and getattr(plugin, "fsdp_version", 1) == 1
     scale = trainer.args.world_size if is_partial else 1
@@ -599,7 +612,9 @@ def _find_load_obstacle() -> CauseAndRemedy | None:
 
 def _attach(module: Any) -> None:
     """Wrap the Trainer. The installer calls this when the script has imported `transformers.trainer`."""
-    session, trainer, handler = _Session(), module.Trainer, getattr(module, "CallbackHandler", None)
+    session = _Session()
+    trainer = module.Trainer
+    handler = getattr(module, "CallbackHandler", None)
     checkpoints.require(NAME, trainer, "train")
     has_events = checkpoints.require(NAME, handler, "call_event")
     session.reports_saves = checkpoints.require(NAME, trainer, "_save_checkpoint") and has_events

@@ -37,7 +37,8 @@ from .adapter import BuiltInAdapter
 NAME = "Lightning"
 POSITION_KEY = "deepseekjob_position"
 REQUESTED_PREFIX = "requested-step="
-_SHUFFLE, _RESTORED_SHUFFLE = "_deepseekjob_shuffle", "_deepseekjob_restored_shuffle"
+_SHUFFLE = "_deepseekjob_shuffle"
+_RESTORED_SHUFFLE = "_deepseekjob_restored_shuffle"
 """The attributes of a wrapped sampler with the random state from which this epoch's order was drawn, or must be
 drawn."""
 _NO_CALLBACK = "Lightning has no ModelCheckpoint callback that saves the full training state to a local directory."
@@ -184,14 +185,16 @@ class _Session:
     @guarded
     def _finish_save(self, trainer: Any) -> None:
         """Report the files that one event has written. One of them is the checkpoint, and the others accompany it."""
-        files, self._written = self._written, []
+        files = self._written
+        self._written = []
         step = trainer.global_step
         companions = sorted({*_list_best_checkpoints(trainer), *(file.path for file in files)})
         # The file that was written last has the newest state of the callbacks.
         resumable = [file for file in files if file.is_resumable and _is_in_stage_directory(file.path)][-1:]
         last_paths = (getattr(callback, "last_model_path", "") for callback in trainer.checkpoint_callbacks)
         checkpoints.report_written(*filter(None, last_paths))  # With save_last="link", nothing saves to this path.
-        plugin, defect = trainer.strategy.checkpoint_io, _find_defect(trainer)
+        plugin = trainer.strategy.checkpoint_io
+        defect = _find_defect(trainer)
 
         def report() -> None:
             if getattr(plugin, "_error", None) is not None:
@@ -295,7 +298,8 @@ class _Loop:
         limitation = _find_loader_limitation(trainer.fit_loop)
         self._resumes_within_epoch = limitation is None
         self._step = trainer.global_step
-        plugin, automatic_obstacle = type(_get_synchronous_plugin(trainer)).__name__, None
+        plugin = type(_get_synchronous_plugin(trainer)).__name__
+        automatic_obstacle = None
         if plugin != "TorchCheckpointIO":
             automatic_obstacle = (
                 f"The plugin {plugin} may write to a place of its own.",
@@ -314,13 +318,15 @@ class _Loop:
         self._is_offered = True
 
     def end_batch(self, original: Callable[[], Any]) -> Any:
-        result, loop = original(), self.trainer.fit_loop.epoch_loop
+        result = original()
+        loop = self.trainer.fit_loop.epoch_loop
         if self._is_offered and not loop._num_ready_batches_reached():
             self._reach_boundary(is_within_epoch=True)
         return result
 
     def end_epoch(self, original: Callable[[], Any]) -> Any:
-        result, trainer = original(), self.trainer
+        result = original()
+        trainer = self.trainer
         if (sampler := _find_wrapped_sampler(trainer)) is not None:
             setattr(sampler, _RESTORED_SHUFFLE, None)
         if self._is_offered and trainer.current_epoch != trainer.max_epochs:
@@ -328,10 +334,12 @@ class _Loop:
         return result
 
     def _reach_boundary(self, *, is_within_epoch: bool) -> None:
-        trainer, step = self.trainer, self.trainer.global_step
+        trainer = self.trainer
+        step = self.trainer.global_step
         if step == self._step or trainer.should_stop or 0 <= trainer.max_steps <= step:
             return
-        self._step, self._is_within_epoch = step, is_within_epoch
+        self._step = step
+        self._is_within_epoch = is_within_epoch
         if not self._resumes_within_epoch:
             save_requests.reach_boundary(step, is_resumable=_find_defect(trainer) is None)
             return
@@ -345,7 +353,8 @@ class _Loop:
 
     def _adding_position(self) -> Any:
         """Return a context in which Lightning's checkpoints include the position of every rank. It is a collective."""
-        trainer, distributed = self.trainer, sys.modules["torch"].distributed
+        trainer = self.trainer
+        distributed = sys.modules["torch"].distributed
         loaders = trainer.fit_loop._combined_loader._state_dicts() if self._is_within_epoch else None
         # Schedulers and callbacks may read the metrics of an earlier validation.
         logged = trainer._logger_connector._callback_metrics
@@ -360,7 +369,8 @@ class _Loop:
         return saving.replacing(connector, dump_checkpoint=lambda *args: {**dump(*args), POSITION_KEY: ranks})
 
     def _save(self) -> None:
-        trainer, directory = self.trainer, Path(self._callback.dirpath)
+        trainer = self.trainer
+        directory = Path(self._callback.dirpath)
         path = directory / f"{REQUESTED_PREFIX}{trainer.global_step}.ckpt"
         with saving.preserving_random_state(), self._adding_position():
             trainer.save_checkpoint(str(path), False)
@@ -378,8 +388,10 @@ class _Loop:
                 raise plugin._error
 
     def _save_automatically(self, directory: Path) -> Path:
-        trainer, strategy = self.trainer, self.trainer.strategy
-        path, plugin = directory / f"step={trainer.global_step}.ckpt", _get_synchronous_plugin(trainer)
+        trainer = self.trainer
+        strategy = self.trainer.strategy
+        path = directory / f"step={trainer.global_step}.ckpt"
+        plugin = _get_synchronous_plugin(trainer)
         is_asynchronous = plugin is not strategy.checkpoint_io
         with ExitStack() as stack:
             stack.enter_context(saving.preserving_random_state())
@@ -431,7 +443,8 @@ class _Loop:
         return result
 
     def _finish_resume(self, position: dict[str, Any]) -> None:
-        self._position, loop = None, self.trainer.fit_loop
+        self._position = None
+        loop = self.trainer.fit_loop
         loop.epoch_loop.restarting = False
         for finished in (loop.epoch_loop.val_loop, loop.epoch_loop, loop):
             finished.on_iteration_done()
@@ -451,7 +464,8 @@ def _find_wrapped_sampler(trainer: Any) -> Any:
 
 def _shuffle(original: Callable[..., Any], wrapper: Any, /) -> Any:
     """Draw an epoch's order repeatably. The wrapper hides its sampler's state from the loader that would save it."""
-    generator, restored = getattr(wrapper._sampler, "generator", None), getattr(wrapper, _RESTORED_SHUFFLE, None)
+    generator = getattr(wrapper._sampler, "generator", None)
+    restored = getattr(wrapper, _RESTORED_SHUFFLE, None)
     if not isinstance(generator, sys.modules["torch"].Generator):
         generator = None
     with ExitStack() as stack:
@@ -514,7 +528,9 @@ def _get_synchronous_plugin(trainer: Any) -> Any:
 
 def _list_hooks(trainer: Any) -> Iterator[object]:
     """Yield what `dump_checkpoint` and the strategy's save call."""
-    model, strategy, loaders = trainer.lightning_module, trainer.strategy, trainer.fit_loop._combined_loader.flattened
+    model = trainer.lightning_module
+    strategy = trainer.strategy
+    loaders = trainer.fit_loop._combined_loader.flattened
     owners = (model, trainer.datamodule, *trainer.callbacks, trainer.precision_plugin, strategy)
     yield from list_methods(
         owners, "on_save_checkpoint", "save_checkpoint", "lightning_module_state_dict", "optimizer_state"
@@ -525,14 +541,17 @@ def _list_hooks(trainer: Any) -> Iterator[object]:
 
 
 def _estimate_bytes(trainer: Any) -> int:
-    model, strategy = trainer.lightning_module, trainer.strategy
+    model = trainer.lightning_module
+    strategy = trainer.strategy
     names = " ".join(base.__name__ for base in type(strategy).__mro__)
     scale = trainer.world_size if "FSDPStrategy" in names else 1  # Its parameters show only their local part.
     weights, optimizer = saving.measure_model_bytes(model, scale)
-    main_rank_bytes, shared_bytes = weights + optimizer, 0
+    main_rank_bytes = weights + optimizer
+    shared_bytes = 0
     is_distributed = getattr(strategy, "_save_distributed_checkpoint", False)
     if "DeepSpeedStrategy" in names or is_distributed or getattr(strategy, "_state_dict_type", None) == "sharded":
-        main_rank_bytes, shared_bytes = weights, (weights + optimizer) // trainer.world_size
+        main_rank_bytes = weights
+        shared_bytes = (weights + optimizer) // trainer.world_size
     return int(saving.SMALL_FILES_BYTES + shared_bytes + (main_rank_bytes if trainer.is_global_zero else 0))
 
 
@@ -577,7 +596,8 @@ def _report_logged(connector: Any, metrics: Mapping[str, Any], *_args: Any, **_k
 
     Lightning is about to read the same tensors, so this adds no wait.
     """
-    trainer, tensor = connector.trainer, sys.modules["torch"].Tensor
+    trainer = connector.trainer
+    tensor = sys.modules["torch"].Tensor
     if trainer.is_global_zero and not _is_tuning(trainer):
         scalars = {
             name: value.item() for name, value in metrics.items() if type(value) is tensor and value.numel() == 1
@@ -586,7 +606,9 @@ def _report_logged(connector: Any, metrics: Mapping[str, Any], *_args: Any, **_k
 
 
 def _attach(module: Any) -> None:
-    session, trainer, call = _Session(), module.Trainer, getattr(module, "call", None)
+    session = _Session()
+    trainer = module.Trainer
+    call = getattr(module, "call", None)
     connector = getattr(module, "_CheckpointConnector", None)
     has_events = checkpoints.require(NAME, call, "_call_callback_hooks")
     session.reports_saves = checkpoints.require(NAME, trainer, "save_checkpoint") and has_events

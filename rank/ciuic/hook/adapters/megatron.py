@@ -148,7 +148,8 @@ def _list_lost_state(
 
     `spell` returns the user's name for one.
     """
-    lost, actions = [], ["save"]
+    lost = []
+    actions = ["save"]
     if loads_own_checkpoint:
         actions.append("load")
     for part, state in _LOST_STATE.items():
@@ -178,7 +179,8 @@ class PendingSave:
         self._step: int | None = step
         self._scope = Scope.RANK
         if not checkpoints.has_stage:  # The program owns its loop, and may add files.
-            self._step, self._scope = None, Scope.FILES
+            self._step = None
+            self._scope = Scope.FILES
         self._unfinished_parts = 1
 
     def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -221,7 +223,8 @@ def _attach_checkpointing(module: Any) -> None:
     def save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         named = _name_arguments(original, args, kwargs)
         settings = Settings.read(named.get("state"))
-        directory, iteration = settings.get("save"), named.get("iteration", args[0] if args else None)
+        directory = settings.get("save")
+        iteration = named.get("iteration", args[0] if args else None)
         with suppress(AttributeError, KeyError):
             iteration = named["state"].train_state.step
         is_other_kind = any(named.get(name) for name in ("non_persistent_ckpt", "release", "save"))
@@ -253,8 +256,10 @@ class PlanCache:
         planner: Any = kwargs.get("planner")
         if type(planner).__name__ != "MCoreSavePlanner" or not hasattr(planner, "_cached_metadata"):
             return original(*args, **kwargs)
-        previous, self._saved_plan = self._saved_plan, None
-        create_plan, plan = planner.create_local_plan, None
+        previous = self._saved_plan
+        self._saved_plan = None
+        create_plan = planner.create_local_plan
+        plan = None
 
         def create_if_changed() -> Any:
             nonlocal plan
@@ -299,7 +304,9 @@ def _estimate_bytes(models: Any, optimizer: Any, settings: Settings) -> int:
 class MegatronLoop:
     """Follows one call of `pretrain` at a time."""
 
-    name, training, checkpointing = NAME, _TRAINING, _CHECKPOINTING
+    name = NAME
+    training = _TRAINING
+    checkpointing = _CHECKPOINTING
 
     def __init__(self) -> None:
         self._state: Any = None
@@ -339,10 +346,12 @@ class MegatronLoop:
     @guarded
     def _begin_stage(self) -> None:
         """Begin the stage before the model is set up, and point Megatron's settings at the restored checkpoint."""
-        settings, module = self._settings, sys.modules.get(self.checkpointing, self.checkpointing)
+        settings = self._settings
+        module = sys.modules.get(self.checkpointing, self.checkpointing)
         if settings.get("skip_train") or checkpoints.has_stage:
             return
-        save, load = settings.get("save"), settings.get("load")
+        save = settings.get("save")
+        load = settings.get("load")
         if not save:
             checkpoints.warn(
                 f"{self.name} saves no checkpoints, because {self.spell('save')} is not set."
@@ -425,7 +434,8 @@ class MegatronLoop:
 
     def _call_save(self, **changes: object) -> None:
         function = sys.modules[self.training].save_checkpoint_and_time
-        named, accepted = {**self._boundary, **changes}, inspect.signature(function).parameters
+        named = {**self._boundary, **changes}
+        accepted = inspect.signature(function).parameters
         function(**{name: value for name, value in named.items() if name in accepted})
 
     def _save(self) -> None:
@@ -437,10 +447,12 @@ class MegatronLoop:
             sys.modules[_TRAINING].maybe_finalize_async_save(blocking=True)
 
     def _save_automatically(self, directory: Path) -> Path:
-        training, checkpointing = sys.modules[self.training], sys.modules[self.checkpointing]
+        training = sys.modules[self.training]
+        checkpointing = sys.modules[self.checkpointing]
         manager = self._boundary.get("checkpoint_manager")
         caller = training if manager is None else checkpointing
-        save_checkpoint, errors = caller.save_checkpoint, []
+        save_checkpoint = caller.save_checkpoint
+        errors = []
 
         def save(*args: Any, **kwargs: Any) -> None:
             try:
@@ -478,11 +490,13 @@ class MegatronLoop:
         if self._has_stepped and not self._boundary and self._obstacle is None:
             self._obstacle = _UNKNOWN_LOOP  # A fork's loop does not call `checkpoint_and_decide_exit`.
             self._offer()
-        self._step, self._has_stepped = named.get("iteration") or self._read_step(), True
+        self._step = named.get("iteration") or self._read_step()
+        self._has_stepped = True
         pipeline_metrics.complete_step(self._step)
         losses = named["loss_dict"]  # Only the last pipeline stage has entries.
         loss = losses.get("lm loss", next(iter(losses.values()), None))
-        rate, norm = named.get("learning_rate"), named.get("grad_norm")
+        rate = named.get("learning_rate")
+        norm = named.get("grad_norm")
         pipeline_metrics.report_loss(self._step, loss, learning_rate=rate, gradient_norm=norm)
 
     def train(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -490,7 +504,8 @@ class MegatronLoop:
         try:
             result = original(*args, **kwargs)
         finally:
-            self._boundary, self._automatic_context = {}, {}
+            self._boundary = {}
+            self._automatic_context = {}
             save_requests.withdraw()
         pipeline_metrics.collect_loss()
         heartbeats.end_training()
@@ -507,7 +522,8 @@ class MegatronLoop:
 
     def _find_obstacle(self, reports_saves: bool) -> tuple[str, str] | None:
         """Return the cause and the remedy if the loop cannot save on request."""
-        functions, save = ("checkpoint_and_decide_exit", "save_checkpoint_and_time"), self.spell("save")
+        functions = ("checkpoint_and_decide_exit", "save_checkpoint_and_time")
+        save = self.spell("save")
         if not self._settings.get("save"):
             return f"{self.name} has no checkpoint directory, because {save} is not set.", f"Set {save} to a directory."
         if not reports_saves or not all(hasattr(sys.modules[self.training], name) for name in functions):
@@ -561,7 +577,9 @@ def _attach_training(module: Any) -> None:
 
 
 class BridgeLoop(MegatronLoop):
-    name, training, checkpointing = "Megatron-Bridge", f"{_BRIDGE}.train", f"{_BRIDGE}.checkpointing"
+    name = "Megatron-Bridge"
+    training = f"{_BRIDGE}.train"
+    checkpointing = f"{_BRIDGE}.checkpointing"
 
     @staticmethod
     def spell(name: str) -> str:
@@ -657,7 +675,8 @@ def _on_swift_event(trainer: Any, event: str, logs: dict[str, Any] | None = None
     elif event == "on_eval_step":
         heartbeats.refresh()
     elif event == "on_log" and logs is not None and "grad_norm" in logs:
-        rate, norm = logs.get("learning_rate"), logs["grad_norm"]
+        rate = logs.get("learning_rate")
+        norm = logs["grad_norm"]
         pipeline_metrics.report_loss(trainer.state.iteration, logs.get("loss"), learning_rate=rate, gradient_norm=norm)
     elif event == "on_log" and logs is not None:
         heartbeats.report_losses(logs)
@@ -695,7 +714,8 @@ def _run_swift_step(trainer: Any, original: Callable[..., Any], /, *args: Any, *
 @contextmanager
 def _gathering_swift_parameters(trainer: Any) -> Iterator[None]:
     """Complete the overlapped gathering of parameters, which would otherwise happen in the next forward pass."""
-    module, is_overlapped = sys.modules[_SWIFT_TRAINERS], getattr(trainer, "_pre_hook_enabled", False)
+    module = sys.modules[_SWIFT_TRAINERS]
+    is_overlapped = getattr(trainer, "_pre_hook_enabled", False)
     if is_overlapped:
         module.disable_forward_pre_hook(trainer.wrapped_models)
     try:
@@ -718,8 +738,10 @@ def _wait_for_swift_saves(trainer: Any) -> None:
 
 def _save_swift_automatically(trainer: Any, directory: Path) -> Path:
     """Write only the Megatron checkpoint, without the exported weights."""
-    arguments, step = copy.copy(trainer.args), trainer.state.iteration
-    arguments.async_save, arguments.consumed_train_samples = False, trainer.state.consumed_train_samples
+    arguments = copy.copy(trainer.args)
+    step = trainer.state.iteration
+    arguments.async_save = False
+    arguments.consumed_train_samples = trainer.state.consumed_train_samples
     path = directory / f"checkpoint-{step}"
     with _gathering_swift_parameters(trainer), _isolating_ranks(), _plan_cache.reusing():
         sys.modules[_SWIFT_TRAINERS].save_mcore_checkpoint(

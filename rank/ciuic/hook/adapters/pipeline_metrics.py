@@ -28,9 +28,11 @@ class PipelineMetrics:
     def report_loss(self, step: int, loss: Any, *, learning_rate: object = None, gradient_norm: object = None) -> None:
         """Report the loss of the step that has just completed, as a number or a tensor. Other stages pass None."""
         c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
-        rank, size = 0, 1
+        rank = 0
+        size = 1
         if c10d and c10d.is_initialized():
-            rank, size = c10d.get_rank(), c10d.get_world_size()
+            rank = c10d.get_rank()
+            size = c10d.get_world_size()
         metrics = {"learning_rate": learning_rate, "grad_norm": gradient_norm}
         # The other ranks leave the tensor alone, because reading it waits for the device.
         if rank == 0 and loss is not None:
@@ -46,7 +48,8 @@ class PipelineMetrics:
         """Report the loss of the last completed step, if rank 0 awaits it and it has arrived."""
         if self._awaited is None:
             return
-        (step, metrics), store = self._awaited, _get_store()
+        (step, metrics) = self._awaited
+        store = _get_store()
         if store.check([_get_key(step)]):
             sent_step, loss = store.get(_get_key(step)).split()
             if int(sent_step) == step:

@@ -130,7 +130,8 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
     A file of an automatic save is pooled, and any other is reported as a save or a part of one.
     """
-    content, path = get_argument(args, kwargs, 0, "obj"), get_argument(args, kwargs, 1, "f")
+    content = get_argument(args, kwargs, 0, "obj")
+    path = get_argument(args, kwargs, 1, "f")
     if is_compiling():
         return original(*args, **kwargs)
     has_known_options = len(args) <= 2 and kwargs.keys() <= {"obj", "f", "pickle_protocol", _ZIP_OPTION}
@@ -171,7 +172,8 @@ def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _save_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    tensors, path = get_argument(args, kwargs, 0, "tensors"), get_argument(args, kwargs, 1, "filename")
+    tensors = get_argument(args, kwargs, 0, "tensors")
+    path = get_argument(args, kwargs, 1, "filename")
     if pooled_writer.save_tensors(tensors, path, get_argument(args, kwargs, 2, "metadata")):
         return None
     with checkpoints.saving(path, Scope.FILES, names_directory=False, content=tensors):

@@ -133,7 +133,8 @@ class Loop:
     def begin_stage(self, directory: str, reports_saves: bool, *, is_whole: bool) -> str | None:
         """Begin a stage in all pods, and return the restored checkpoint."""
         self.end()
-        self.directory, self.reports_saves = str(Path(directory).resolve()), reports_saves
+        self.directory = str(Path(directory).resolve())
+        self.reports_saves = reports_saves
         if "runtime_resources" in Path(self.directory).parts:
             checkpoints.warn(
                 f"trainer.default_local_dir is {directory}, which is inside Ray's copy of the working directory. That"
@@ -145,7 +146,8 @@ class Loop:
         return restored
 
     def begin_training(self, step: int, total_steps: int) -> None:
-        self.step, self.total_steps = int(step), int(total_steps or 0)
+        self.step = int(step)
+        self.total_steps = int(total_steps or 0)
         run_in_all_pods(_begin_training, self.step, self.total_steps)
 
     def complete_step(self, step: int, logs: Mapping[str, Any]) -> None:
@@ -173,7 +175,9 @@ class Loop:
             run_in_all_pods(_end_stage)
             save_requests.withdraw()
         self.is_offered = False
-        self.directory, self.step, self.unfinished_saves = None, None, {}
+        self.directory = None
+        self.step = None
+        self.unfinished_saves = {}
 
 
 _loop = Loop()
@@ -241,7 +245,8 @@ def _begin_verl_stage(trainer: Any) -> None:
     is_step_directory = re.fullmatch(r"global_step_\d+", Path(restored or "").name)
     if is_step_directory and config.resume_mode != "disable":
         # `resume_from_path` selects the checkpoint of the first start, and the directory may be named after the time.
-        config.resume_mode, config.resume_from_path = "resume_path", restored
+        config.resume_mode = "resume_path"
+        config.resume_from_path = restored
 
 
 @guarded
@@ -280,7 +285,8 @@ def _update_verl(trainer: Any, original: Callable[..., Any], /, *args: Any, **kw
 
 
 def _reach_verl_boundary(trainer: Any) -> None:
-    step, steps_per_epoch = trainer.global_steps, None
+    step = trainer.global_steps
+    steps_per_epoch = None
     with suppress(AttributeError, TypeError):
         steps_per_epoch = len(trainer.train_dataloader)
     # After the last step of an epoch, verl discards the loader's state and repeats the order of the first epoch.
@@ -363,7 +369,8 @@ class SftTrainer:
     """
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self.global_steps = trainer, 0
+        self._trainer = trainer
+        self.global_steps = 0
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._trainer, name)
@@ -373,13 +380,18 @@ class SftTrainer:
 
     @guarded
     def begin_stage(self) -> None:
-        _loop.is_rank, handler, config = True, self.ckpt_handler, self.config.trainer
+        _loop.is_rank = True
+        handler = self.ckpt_handler
+        config = self.config.trainer
         _begin_verl_stage(self)
-        handler.resume_mode, handler.resume_from_path = config.resume_mode, config.resume_from_path
+        handler.resume_mode = config.resume_mode
+        handler.resume_from_path = config.resume_from_path
 
     @guarded
     def begin_training(self, step: int) -> None:
-        self.global_steps, handler, client = step, self.ckpt_handler, self.training_client
+        self.global_steps = step
+        handler = self.ckpt_handler
+        client = self.training_client
         after_call(client, "train_batch", self._count_step)
         wrap(handler, "save_checkpoint", self._save)
         after_call(self._trainer, "fit", _end_verl_loop)

@@ -34,7 +34,8 @@ def fetch_file(path: Any) -> Any:
 def listing_remote_files() -> Iterator[None]:
     """Make `os.path.exists`, `isfile` and `glob.glob` find the remote files during a block that reads them with
     `torch.load`."""
-    remote, local_glob = checkpoints.remote_files, glob.glob
+    remote = checkpoints.remote_files
+    local_glob = glob.glob
 
     def check(check_locally: Callable[[Any], bool], path: Any) -> bool:
         return check_locally(path) or (isinstance(path, (str, Path)) and os.path.realpath(path) in remote)
@@ -53,6 +54,7 @@ def listing_remote_files() -> Iterator[None]:
     if not remote:
         yield
         return
-    exists, isfile = partial(check, os.path.exists), partial(check, os.path.isfile)
+    exists = partial(check, os.path.exists)
+    isfile = partial(check, os.path.isfile)
     with replacing(os.path, exists=exists, isfile=isfile), replacing(glob, glob=find_matches):
         yield

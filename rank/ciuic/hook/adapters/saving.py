@@ -24,7 +24,8 @@ def replacing(owner: Any, **values: object) -> Iterator[None]:
         for name, value in values.items():
             if not hasattr(owner, name):
                 continue
-            previous, was_own = getattr(owner, name), name in vars(owner)
+            previous = getattr(owner, name)
+            was_own = name in vars(owner)
             setattr(owner, name, value)
             if not was_own and name in vars(owner):
                 stack.callback(delattr, owner, name)
@@ -119,7 +120,8 @@ def do_nothing(*_args: Any, **_kwargs: Any) -> None:
 
 def measure_model_bytes(model: Any, scale: int, *, saves_frozen: bool = True) -> tuple[int, int]:
     """Return the size of a model's weights and of its optimizer's state. Each parameter counts `scale` times."""
-    weights_bytes, trainable = count_tensor_bytes(list(model.buffers())), 0
+    weights_bytes = count_tensor_bytes(list(model.buffers()))
+    trainable = 0
     for parameter in model.parameters():
         count = getattr(parameter, "ds_numel", parameter.numel()) * scale
         if parameter.requires_grad:

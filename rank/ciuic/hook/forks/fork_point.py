@@ -61,7 +61,8 @@ STORE_WAIT_SECONDS = 300.0
 
 def install(attempt_dir: Path, restart: Callable[[Path, int], None], *, is_first_stage: bool) -> None:
     """Watch this worker for its fork point. `restart` registers a new worker, given its attempt and local rank."""
-    plan, local_rank = read_instruction(attempt_dir, ForkPlan), registration.get().local_rank
+    plan = read_instruction(attempt_dir, ForkPlan)
+    local_rank = registration.get().local_rank
     if plan is None and is_warming_up():
         raise RuntimeError("the instruction for the warm-up cannot be read")
     if plan is None or local_rank is None:
@@ -111,7 +112,8 @@ class _Builtin:
     """Stands in for a built-in function. A module may keep it, so it compares equal and does not become a method."""
 
     def __init__(self, original: Any, call: Callable[..., Any]) -> None:
-        self.__wrapped__, self._call = original, call
+        self.__wrapped__ = original
+        self._call = call
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         return self._call(*args, **kwargs)
@@ -201,7 +203,8 @@ class _ForkPoint:
     # --- The guards for installed packages ---
 
     def _install_guards(self) -> None:
-        self._is_watching, self._importer = True, imports.ImportWatcher(self._load_untraced)
+        self._is_watching = True
+        self._importer = imports.ImportWatcher(self._load_untraced)
         self._observe(sys.modules["_frozen_importlib_external"].SourceLoader, "get_code", self._is_own_plugin)
         self._watch_variables()
         if self._volatile:

@@ -116,7 +116,8 @@ def _read_surroundings() -> list[object]:
 def record_late_imports(file: Path) -> None:
     """Append the installed modules that this worker imports to `file`, until the program changes their surroundings."""
     expected: list[object] = []
-    pid, remaining = os.getpid(), MAX_LATE_IMPORTS
+    pid = os.getpid()
+    remaining = MAX_LATE_IMPORTS
 
     def record(name: str, load: Callable[[], Any]) -> Any:
         nonlocal expected, remaining

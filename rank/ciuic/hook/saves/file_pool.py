@@ -64,7 +64,9 @@ class _Skeleton:
     """Receives the output of `torch.save` without tensor data, and notes the gaps that are left for it."""
 
     def __init__(self, file: PooledFile) -> None:
-        self.flush, self._file, self._key = file.flush, file, -1
+        self.flush = file.flush
+        self._file = file
+        self._key = -1
         self.gaps: dict[int, tuple[int, int]] = {}
         """The offset and the size for each storage. Their order in the file differs between versions of PyTorch."""
 
@@ -113,7 +115,8 @@ class PooledWriter:
     @contextmanager
     def pooling(self, directory: Path, pool: Path) -> Iterator[None]:
         """Pool the files that a block writes below `directory`. `pool` is on the same volume."""
-        self._directory, self._pool = directory, pool
+        self._directory = directory
+        self._pool = pool
         self.has_fallen_back = False
         try:
             yield
@@ -157,7 +160,8 @@ class PooledWriter:
         stream = target if isinstance(target, PooledFile) else getattr(target, "raw", None)  # DCP wraps its streams.
         if not isinstance(stream, PooledFile):
             return False
-        start, self._thread.is_pickling = stream.tell(), True
+        start = stream.tell()
+        self._thread.is_pickling = True
         try:
             self._write_object(save, content, stream, protocol)
         except Exception as error:  # noqa: BLE001 - the ordinary save raises it again if it is a real one
@@ -171,7 +175,8 @@ class PooledWriter:
 
     def _write_object(self, save: Callable[..., None], content: object, file: PooledFile, protocol: int) -> None:
         torch: Any = sys.modules["torch"]
-        finder, skeleton = _StorageFinder(protocol), _Skeleton(file)
+        finder = _StorageFinder(protocol)
+        skeleton = _Skeleton(file)
         finder.dump(content)
         storages = {key: storage for key, storage in enumerate(finder.storages.values()) if storage.nbytes()}
         with torch.serialization.skip_data():
@@ -196,7 +201,8 @@ class PooledWriter:
         header: dict[str, Any] = {"__metadata__": metadata} if metadata else {}
         end = 0
         for name, tensor in ordered:
-            start, end = end, end + tensor.numel() * tensor.element_size()
+            start = end
+            end = end + tensor.numel() * tensor.element_size()
             kind = _SAFETENSORS_TYPES[str(tensor.dtype)]
             header[name] = {"dtype": kind, "shape": list(tensor.shape), "data_offsets": [start, end]}
         text = json.dumps(header).encode()
@@ -223,7 +229,8 @@ def _write_bytes(data: Any, file: PooledFile) -> None:
         _write_host_bytes(data.cpu(), file)
         return
     torch: Any = sys.modules["torch"]
-    stream, previous = torch.cuda.current_stream(data.device), None
+    stream = torch.cuda.current_stream(data.device)
+    previous = None
     buffers = torch.empty(2, CHUNK_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)  # PyTorch caches them.
     for number, chunk in enumerate(data.split(CHUNK_BYTES)):
         current = buffers[number % 2, : len(chunk)].copy_(chunk, non_blocking=True)

@@ -20,7 +20,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 CANCELED = "null"
-MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.001, 0.05
+MIN_POLL_SECONDS = 0.001
+MAX_POLL_SECONDS = 0.05
 MAX_REMEMBERED_KEYS = 256
 
 
@@ -53,7 +54,8 @@ class Meetings:
 
         `number` identifies the meeting and must increase from call to call. The decision must be a JSON value.
         """
-        store, name = self._store, f"{self._prefix}/{number}"
+        store = self._store
+        name = f"{self._prefix}/{number}"
         if store is None:
             return decide(votes.get)
         keys = [f"{name}/arrivals", f"{name}/outcome"]
@@ -80,8 +82,10 @@ class Meetings:
 
         That happens because a host runs ahead of its GPU. Without this check, two ranks could time out in turn forever.
         """
-        outcome_key, latest_key = f"{self._prefix}/{number}/outcome", f"{self._prefix}/latest"
-        deadline, pause_seconds = time.monotonic() + timeout_seconds, MIN_POLL_SECONDS
+        outcome_key = f"{self._prefix}/{number}/outcome"
+        latest_key = f"{self._prefix}/latest"
+        deadline = time.monotonic() + timeout_seconds
+        pause_seconds = MIN_POLL_SECONDS
         while not (outcome := _read(store, outcome_key)):
             latest = _read(store, latest_key)
             if int(latest or -1) > number or time.monotonic() > deadline:

@@ -34,7 +34,8 @@ class RankLocalSaves:
 
     @contextmanager
     def allowing(self, is_allowed: bool) -> Iterator[None]:
-        self.is_allowed, self.was_used = is_allowed, False
+        self.is_allowed = is_allowed
+        self.was_used = False
         try:
             yield
         finally:

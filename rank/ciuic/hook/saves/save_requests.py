@@ -178,7 +178,8 @@ class Schedule:
         self._save_count = 0
         self.saved_at = self.began_at = now
         """The monotonic time at which the last save of any kind ended."""
-        self._own_saved_at, self._next_own_save_at = now, math.inf
+        self._own_saved_at = now
+        self._next_own_save_at = math.inf
         self._overhead_fraction = overhead_fraction
         self._mark = step, now
         self._step_seconds = 1.0
@@ -264,7 +265,8 @@ class SaveRequests:
         automatic_obstacle = automatic_obstacle or checkpoints.resume_obstacle  # Only the hook can load such a save.
         if automatic_obstacle is not None:
             saver = replace(saver, save_automatically=None)
-        self._loop, self._loop_count = None, self._loop_count + 1
+        self._loop = None
+        self._loop_count = self._loop_count + 1
         if checkpoints.is_follower or _read_orders() is None:
             return
         meetings = _open_meetings(saver, f"ciuic/saves/{os.environ.get(ATTEMPT)}/{self._loop_count}")
@@ -337,7 +339,9 @@ class _Loop:
     """The state of the protocol in one training loop."""
 
     def __init__(self, saver: Saver, meetings: Meetings, publish: Callable[..., None]) -> None:
-        self._saver, self._meetings, self._publish = saver, meetings, publish
+        self._saver = saver
+        self._meetings = meetings
+        self._publish = publish
         self._schedule: Schedule | None = None
         self._orders = Orders()
         self._last_step = -1
@@ -359,7 +363,8 @@ class _Loop:
         if step <= self._last_step:
             return None
         orders = self._orders = _read_orders() or Orders()
-        now, is_first_step = time.monotonic(), self._last_step < 0
+        now = time.monotonic()
+        is_first_step = self._last_step < 0
         self._last_step = step
         if is_first_step and self._saver.save_automatically is not None:
             self._begin_schedule(step, now)
@@ -397,7 +402,8 @@ class _Loop:
 
         If they trained on, SIGTERM could interrupt the script's next save.
         """
-        decision, number = Decision(Kind.NONE, 0, is_stop=True), _number_meeting(step, Meeting.DECISION)
+        decision = Decision(Kind.NONE, 0, is_stop=True)
+        number = _number_meeting(step, Meeting.DECISION)
         outcome = self._meetings.meet(number, {}, lambda _: decision, REQUEST_TIMEOUTS_SECONDS[0])
         return None if outcome is None else decision
 
@@ -448,7 +454,8 @@ class _Loop:
             return f"save hooks that cannot be inspected ({error!r:.100})"
 
     def _stop_automatic_saves(self, user_hook: str) -> None:
-        self._saver, self._schedule = replace(self._saver, save_automatically=None), None
+        self._saver = replace(self._saver, save_automatically=None)
+        self._schedule = None
         obstacle = Finding(
             f"An automatic save would call {user_hook}, which is not from a known library and may have side effects.",
             "If it is safe to call at any step, set checkpoint.automaticSaves.mode to Always.",
@@ -457,9 +464,12 @@ class _Loop:
 
     def _choose(self, step: int, tally: Tally) -> Decision:
         """Decide for all ranks. The last one to arrive calls this."""
-        schedule, now = self._schedule, time.monotonic()
-        is_stop, request_id = bool(tally("stop")), tally("request") or ""
-        has_saved, user_hook = bool(tally("has saved")), tally("user hook") or ""
+        schedule = self._schedule
+        now = time.monotonic()
+        is_stop = bool(tally("stop"))
+        request_id = tally("request") or ""
+        has_saved = bool(tally("has saved"))
+        user_hook = tally("user hook") or ""
         may_save_automatically = not (tally("no automatic") or user_hook or has_saved)
         if is_stop and not request_id and may_save_automatically and tally("prefers automatic"):
             kind = Kind.AUTOMATIC
@@ -475,7 +485,8 @@ class _Loop:
     def _handle_cancellation(self, step: int, is_scheduled: bool, request_id: str) -> None:
         self._request_tries += 1
         if request_id and self._request_tries >= len(REQUEST_TIMEOUTS_SECONDS):
-            self._answered_id, self._request_tries = request_id, 0
+            self._answered_id = request_id
+            self._request_tries = 0
             self._publish(answer=Answer(request_id))
         if is_scheduled and self._schedule is not None:
             self._missed_meetings += 1
@@ -490,7 +501,8 @@ class _Loop:
         """Carry out the decision of a meeting. All ranks call this with the same one."""
         if decision.user_hook:
             self._stop_automatic_saves(decision.user_hook)
-        kind, schedule = Kind(decision.kind), self._schedule
+        kind = Kind(decision.kind)
+        schedule = self._schedule
         if schedule is not None:
             schedule.next_meeting = decision.next_meeting
         if kind is not Kind.NONE:
@@ -544,8 +556,10 @@ class _Loop:
         typical.
         """
         assert self._saver.save_automatically is not None and self._orders.automatic_directory is not None
-        began_at, directory = time.monotonic(), Path(self._orders.automatic_directory, str(step))
-        path, votes = directory, {}
+        began_at = time.monotonic()
+        directory = Path(self._orders.automatic_directory, str(step))
+        path = directory
+        votes = {}
         try:
             directory.mkdir(parents=True, exist_ok=True)
             _delete_older_saves(directory.parents[1])
@@ -602,7 +616,8 @@ class _Loop:
         error_text, cost_seconds, next_meeting = outcome
         if schedule is not None:
             schedule.saved_at = time.monotonic()
-            schedule.cost_seconds, schedule.next_meeting = cost_seconds, next_meeting
+            schedule.cost_seconds = cost_seconds
+            schedule.next_meeting = next_meeting
             self._publish(interval_seconds=schedule.interval_seconds)
             if schedule.is_measured:
                 self._publish(cost_seconds=cost_seconds)
@@ -645,7 +660,8 @@ def _open_meetings(saver: Saver, prefix: str) -> Meetings | None:
     """Return the meetings of all ranks of the job, or None if they have no common store."""
     if saver.is_alone:
         return Meetings(None, 1, prefix)
-    topology, distributed = read_topology(), find_distributed()
+    topology = read_topology()
+    distributed = find_distributed()
     world_size = distributed.get_world_size() if distributed else 1
     if topology is not None and world_size != count_job_ranks(Path(os.environ[ATTEMPT_DIR]), topology):
         return None

@@ -19,7 +19,8 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.fsdp import fully_shard
 
 MODE, LOOP, STRATEGY, BASE = *sys.argv[1:4], Path(sys.argv[4])
-RANK, SAVE_STEP = int(os.environ["RANK"]), 4
+RANK = int(os.environ["RANK"])
+SAVE_STEP = 4
 CASES = ("correct", "missing-tensor", "no-optimizer", "reset-schedule", "other-run")
 ZERO = {"train_micro_batch_size_per_gpu": 2, "zero_optimization": {"stage": 3, "reduce_bucket_size": 1000}}
 if LOOP == "trainer":
@@ -32,7 +33,8 @@ if STRATEGY == "zero3":
 class Model(torch.nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.encoder, self.head = torch.nn.Linear(8, 8), torch.nn.Linear(8, 8)
+        self.encoder = torch.nn.Linear(8, 8)
+        self.head = torch.nn.Linear(8, 8)
 
     def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
         return {"loss": (self.head(self.encoder(x).tanh()) - x).square().mean()}
@@ -64,7 +66,8 @@ def damage(case: str, model: Any, optimizer: Any, scheduler: Any) -> None:
 
 def train_in_plain_loop(case: str, model: Any, data: torch.Tensor) -> None:
     output = BASE / case if MODE == "save" else BASE / "first"
-    model, engine = model.cuda(), None
+    model = model.cuda()
+    engine = None
     if STRATEGY == "fsdp":
         fully_shard(model)
     wrapped = torch.nn.parallel.DistributedDataParallel(model) if STRATEGY == "ddp" else model

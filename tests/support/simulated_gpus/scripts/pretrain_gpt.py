@@ -26,7 +26,8 @@ def build_datasets(sample_counts, vp_stage=None):
 if __name__ == "__main__":
     build_datasets.is_distributed = True
     args = arguments.parse_and_validate_args()
-    model, data = argument_utils.gpt_config_from_args(args), argument_utils.gpt_data_config_from_args(args)
+    model = argument_utils.gpt_config_from_args(args)
+    data = argument_utils.gpt_data_config_from_args(args)
     config = argument_utils.pretrain_cfg_container_from_args(args, model, data_cfg=data)
     global_vars.set_run_config(config)
     pretrain(config, build_datasets, ModelType.encoder_or_decoder, forward_step)

@@ -31,7 +31,8 @@ def has_race(action: Callable[[], object]) -> bool:
 
 def has_cpu_gradients() -> bool:
     layers = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.GELU(), torch.nn.LayerNorm(8))
-    inputs, weight = torch.randn(4, 8), next(layers.parameters())
+    inputs = torch.randn(4, 8)
+    weight = next(layers.parameters())
     (expected,) = torch.autograd.grad(layers(inputs).sin().sum(), weight)
     (actual,) = torch.autograd.grad(layers.cuda()(inputs.cuda()).sin().sum(), weight)
     return actual.is_cuda and torch.allclose(actual.cpu(), expected)
@@ -49,13 +50,15 @@ def has_cpu_attention() -> bool:
 
 def repeats_random_values() -> bool:
     state = cuda.get_rng_state()
-    first, second = torch.rand(4, device="cuda"), torch.rand(4, device="cuda")
+    first = torch.rand(4, device="cuda")
+    second = torch.rand(4, device="cuda")
     cuda.set_rng_state(state)
     return torch.equal(first, torch.rand(4, device="cuda")) and not torch.equal(first, second)
 
 
 def use_side_stream(ones: torch.Tensor, *, waits: bool, records: bool) -> None:
-    side, values = cuda.Stream(), ones * 2
+    side = cuda.Stream()
+    values = ones * 2
     if waits:
         side.wait_stream(cuda.current_stream())
     with cuda.stream(side):

@@ -26,7 +26,8 @@ from swift.megatron.arguments import MegatronArguments
 from swift.megatron.trainers import MegatronTrainer, base
 from swift.megatron.utils import wrap_model
 
-LENGTH, VOCABULARY = 16, 128
+LENGTH = 16
+VOCABULARY = 128
 
 
 class TinyTrainer(MegatronTrainer):
@@ -45,7 +46,8 @@ class TinyTrainer(MegatronTrainer):
 
     def forward_step(self, data_iterator, model):
         tokens = next(data_iterator)[None].cuda()
-        positions, mask = torch.arange(LENGTH)[None].cuda(), torch.ones(1, 1, LENGTH, LENGTH).triu(1).bool().cuda()
+        positions = torch.arange(LENGTH)[None].cuda()
+        mask = torch.ones(1, 1, LENGTH, LENGTH).triu(1).bool().cuda()
         return model(tokens, positions, mask, labels=tokens), partial(self.loss_func, labels=tokens)
 
     def call_event(self, event, **kwargs):

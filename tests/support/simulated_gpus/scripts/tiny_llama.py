@@ -16,6 +16,7 @@ def tiny_llama():
     config.training.disable_cuda_graphs = True
     config.debug.seed = 1
     config.dataloader.max_num_documents = 64
-    interval, async_mode = int(os.environ["SAVE_INTERVAL"]), os.environ.get("ASYNC_MODE", "disabled")
+    interval = int(os.environ["SAVE_INTERVAL"])
+    async_mode = os.environ.get("ASYNC_MODE", "disabled")
     config.checkpointer = CheckpointManager.Config(interval=interval, async_mode=async_mode)
     return config

@@ -326,7 +326,8 @@ class TestDispatcher:
         assert len(server.requests) == 1 and self.kinds(server) == ["Restarting", "Restarting"]
 
     async def test_a_new_operator_repeats_nothing(self, alerts_dir: Path) -> None:
-        first, second = routed(["oncall"], JobStatus()), routed(["oncall"], failing(1))
+        first = routed(["oncall"], JobStatus())
+        second = routed(["oncall"], failing(1))
         server = await self.dispatch(alerts_dir, first, second, again=(second, second))
         assert self.kinds(server) == ["Restarting"]
         server = await self.dispatch(alerts_dir, first, second, again=(second, routed(["oncall"], failing(2))))

@@ -78,7 +78,8 @@ class TestLimits:
         assert "7" in content.splitlines()[-1], "the dropped count survives truncation"
         if count == 1:
             assert len(content.encode()) > 1200, "the available space is used"
-        shown, more = len(re.findall("team/tiny[:：]", content)), re.search(r"(?:and|另有) (\d+)", content)
+        shown = len(re.findall("team/tiny[:：]", content))
+        more = re.search(r"(?:and|另有) (\d+)", content)
         assert shown + (int(more[1]) if more else 0) == count and (count == 200) is bool(more)
 
     @pytest.mark.parametrize("kind", CHATS)
@@ -276,7 +277,8 @@ class TestLocales:
             assert text.command is not None and text.command[1].startswith("kubectl ") and "-n team" in text.command[1]
 
     def test_specific_remedy_follows_the_translated_general_one(self) -> None:
-        alert, general = replace(WAITING, remedy="Add a GPU."), Reason.UNSCHEDULABLE.entry.remedy
+        alert = replace(WAITING, remedy="Add a GPU.")
+        general = Reason.UNSCHEDULABLE.entry.remedy
         assert general is not None
         assert render_alert(alert, "en").remedy == ("Remedy", "Add a GPU.")
         assert render_alert(alert, "zh").remedy == ("处理建议", f"{general.zh} Add a GPU.")

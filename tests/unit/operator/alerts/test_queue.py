@@ -38,7 +38,9 @@ def test_alerts_within_one_window_share_a_message() -> None:
 
 def test_message_rate_stays_below_chat_limits() -> None:
     """WeCom and DingTalk accept at most 20 messages per minute."""
-    queue, now, sent = AlertQueue(), 0.0, []
+    queue = AlertQueue()
+    now = 0.0
+    sent = []
     while now < 600.0:
         queue.put(RESTARTING, now)
         if queue.due_in(now) == 0.0:
@@ -87,7 +89,8 @@ class TestWaitingDelay:
 
     def test_flapping_wait_is_not_resolved(self) -> None:
         """The Waiting state flaps when a node rejects one pod after another."""
-        resolution, other = replace(WAITING, resolved=True), replace(WAITING, reason="ImageUnavailable")
+        resolution = replace(WAITING, resolved=True)
+        other = replace(WAITING, reason="ImageUnavailable")
         queue = AlertQueue()
         queue.put(WAITING, 0.0)
         queue.mark_sent(Batch((Entry(WAITING, 0.0, 0.0),), 0), 60.0)
@@ -102,7 +105,8 @@ class TestWaitingDelay:
 
     def test_changing_reason_does_not_restart_the_delay(self) -> None:
         """The checkpoint store alternates between being unreachable and rejecting requests."""
-        queue, delivered = AlertQueue(), []
+        queue = AlertQueue()
+        delivered = []
         for now in range(0, 3600, 20):
             queue.put(replace(WAITING, reason=("WaitingForStore", "StoreRefused")[now // 20 % 2]), now)
             if queue.due_in(now) == 0.0:
@@ -125,7 +129,9 @@ class TestWaitingDelay:
 
 class TestFailures:
     def test_backoff_grows_to_its_limit_and_ends_with_success(self) -> None:
-        queue, now, waits = AlertQueue(), 0.0, []
+        queue = AlertQueue()
+        now = 0.0
+        waits = []
         queue.put(RESTARTING, now)
         for _ in range(10):
             now += queue.due_in(now) or 0.0
@@ -213,7 +219,8 @@ class TestFairness:
         assert queue.dropped == MAX_QUEUED_ALERTS + 2
 
     def test_rejected_text_neither_drops_nor_starves_other_namespaces(self) -> None:
-        queue, delivered = AlertQueue(), []
+        queue = AlertQueue()
+        delivered = []
         for now in range(200):
             queue.put(self.SPAM, now)
             if now == 100:

@@ -512,7 +512,8 @@ def test_simultaneous_matches_on_two_ranks_are_reported_once() -> None:
 
 
 def test_second_gpu_fault_is_reported_and_not_repeated_after_operator_restart() -> None:
-    degraded, lost = (GpuFault(gpu=3, recovery=4),), (GpuFault(gpu=0, xid=79),)
+    degraded = (GpuFault(gpu=3, recovery=4),)
+    lost = (GpuFault(gpu=0, xid=79),)
     first = planner.plan(
         make_world(status(highest_step=17), reports={0: training_report(0, gpu_faults=degraded), 1: training_report(1)})
     ).status
@@ -541,7 +542,8 @@ def test_restart_resolves_straggler_alert_quietly() -> None:
     before = planner.plan(
         make_world(status(highest_step=17, slow_rank=slow), reports={0: training_report(0), 1: training_report(1)})
     ).status
-    now, observed = planner.plan(make_world(before, reports={0: KILLED, 1: training_report(1)})).status, []
+    now = planner.plan(make_world(before, reports={0: KILLED, 1: training_report(1)})).status
+    observed = []
     for _ in range(3):
         result = make_world(now, reports={0: quiesced_report(0, 2), 1: quiesced_report(1, 2)})
         observed += [alert for alert in get_all_alerts(result) if alert.kind == "SlowRank"]

@@ -40,7 +40,8 @@ def test_null_is_a_value_in_config_json() -> None:
         config = {"model_type": "mistral", "vocab_size": 256, "hidden_size": 8, "num_hidden_layers": 1, **given}
         return {"config": config}
 
-    written, left_out = with_config(sliding_window=None), with_config()
+    written = with_config(sliding_window=None)
+    left_out = with_config()
     sent = Training.model_validate({"steps": 1, "model": written}).to_json()
     assert sent["model"]["config"] == written["config"] == without_nulls(written)["config"]
     message = describe_key_difference(make_key(model=written), make_key(model=left_out))

@@ -24,7 +24,8 @@ def test_grouped_status_matches_the_crd_and_round_trips() -> None:
     assert body["failureHistory"][-1]["diagnosticsURI"] == "s3://bucket/a1"
     assert JobStatus.model_validate(body) == status
 
-    whole, body = body, pack_status(body)
+    whole = body
+    body = pack_status(body)
     assert unpack_status(body) == whole and JobStatus.model_validate(body) == status
     assert body["recentFailures"][-1]["reason"] == "Hang" and set(body["internal"]) == {"data"}
 

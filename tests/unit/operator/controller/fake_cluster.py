@@ -121,7 +121,8 @@ class Cluster(Kube):
 
     async def label_pod(self, namespace: str, name: str, uid: str, labels: Mapping[str, str]) -> PodRecord:
         self._do(f"label {name} {uid} {sorted(labels.items())}", "label_pod")
-        slot, incarnation = int(labels["ciuic.io/slot"]), int(labels["ciuic.io/incarnation"])
+        slot = int(labels["ciuic.io/slot"])
+        incarnation = int(labels["ciuic.io/incarnation"])
         return parse_pod(msgspec.json.encode(pod_body(name, 99, "u", slot=slot, incarnation=incarnation)))
 
     async def create_network_policy(self, namespace: str, body: dict[str, Any]) -> None:

@@ -417,7 +417,8 @@ def test_only_one_pod_is_tried_after_a_refusal() -> None:
 @pytest.mark.parametrize(("namespace", "large_jobs"), [("team", 1), ("other", 8)])
 async def test_small_job_does_not_wait_for_large_jobs(namespace: str, large_jobs: int) -> None:
     cluster = Cluster()
-    execute, world = cluster.execute().execute, cluster.world
+    execute = cluster.execute().execute
+    world = cluster.world
     large = replace(world, job=replace(world.job, name="large", namespace=namespace))
     await asyncio.gather(
         *(execute(large, cluster.version, creation_plan(300, first=300 * index)) for index in range(large_jobs)),

@@ -329,7 +329,8 @@ class TestStartupWarnings:
                 "uid-tiny-0-0": "FailedMount: no configmap helo"
             }
         assert sources.event_reads == ["uid-tiny-0-0"]
-        sources.now, sources.warnings = EVENT_POLL_SECONDS + 1, ()
+        sources.now = EVENT_POLL_SECONDS + 1
+        sources.warnings = ()
         assert (await sources.collect()).world.startup_warnings == {}
 
     async def test_event_list_error_does_not_block_planning(self) -> None:

@@ -348,7 +348,8 @@ async def test_namespace_over_its_limit_is_slowed_and_others_are_not(
         slowed.append(world.is_slowed)
         return Reason.TRAINING
 
-    harness.decide, harness.pods = decide, (pod(0),)
+    harness.decide = decide
+    harness.pods = (pod(0),)
     harness.limits["hostile"].planning_milliseconds.consume(1e9)
     for uid, namespace in (("a", "hostile"), ("b", "hostile"), ("u", "team")):
         harness.reconciler.on_job_updated(job_body(uid, 5, name=uid, meta={"namespace": namespace}))

@@ -50,7 +50,8 @@ class Script:
         fields: Fields = {"command": ["python", "train.py"], "checkpoint": {"directory": "/out", **self.checkpoint}}
         fields |= self.spec
         self.seconds += 1
-        now, before = NOW + timedelta(seconds=self.seconds), self.status
+        now = NOW + timedelta(seconds=self.seconds)
+        before = self.status
         observed = world(job(before, **fields), PODS, {i: structs.replace(r, run=None) for i, r in enumerate(reports)})
         self.status = planner.plan(replace(observed, now=now)).status
         self.alerts += detect_alerts(job(self.status, **fields), before, now)
@@ -91,7 +92,8 @@ class Script:
 
     @property
     def outcome(self) -> ResumeOutcome:
-        resume, recorded = self.status.resume, self.status.failure_history[0].resume
+        resume = self.status.resume
+        recorded = self.status.failure_history[0].resume
         assert resume is not None and recorded is not None and recorded.outcome is resume.outcome
         return resume.outcome
 

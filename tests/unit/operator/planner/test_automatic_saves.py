@@ -29,7 +29,8 @@ from tests.support.builders import (
 from tests.unit.operator.planner.worlds import script_world
 
 SCRIPT: dict[str, Any] = {"checkpoint": {"path": "s3://ckpt/a"}}
-OWN, AUTOMATIC = checkpoint(10), checkpoint(15)
+OWN = checkpoint(10)
+AUTOMATIC = checkpoint(15)
 HAS_AUTOMATIC: dict[str, Any] = {"local_checkpoints": (AUTOMATIC,), "automatic_checkpoints": (AUTOMATIC,)}
 HAS_REPLICA: dict[str, Any] = HAS_AUTOMATIC | {"replica_checkpoints": (AUTOMATIC,)}
 
@@ -69,7 +70,8 @@ def test_new_pod_restores_from_its_peer_on_the_newest_complete_own_save() -> Non
 
 
 def test_damaged_automatic_save_in_the_store_does_not_fail_a_job_without_own_saves() -> None:
-    script, stored = Script(), {"manifests": (AUTOMATIC,), "automatic_manifests": (AUTOMATIC,)}
+    script = Script()
+    stored = {"manifests": (AUTOMATIC,), "automatic_manifests": (AUTOMATIC,)}
     script.start({}, {}, **stored)
     failure = RestoreFailure(checkpoint=AUTOMATIC, message="it fails its checksum")
     plan = script.reconcile(quiesced_report(0, 2, restore_failed=failure), training_report(1, 2, 0))

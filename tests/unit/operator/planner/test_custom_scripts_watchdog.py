@@ -141,9 +141,11 @@ def test_warning_follows_the_known_step_times(times: tuple[PhaseTime, ...], seco
 
 
 def test_raised_timeout_alerts_again_at_the_usual_limit() -> None:
-    current, alerted_at = status(), []
+    current = status()
+    alerted_at = []
     for seconds in (90, 599, 600, 3599):
-        before, current = current, stall(seconds, PATIENT, PATIENT, stacks=(WAITING, ASLEEP), before=current).status
+        before = current
+        current = stall(seconds, PATIENT, PATIENT, stacks=(WAITING, ASLEEP), before=current).status
         alerted_at += [seconds for _ in detect_alerts(job(current), before, NOW)]
     assert alerted_at == [90, 600]
     assert "timeout. The stall will be treated as a hang after 3600 s" in get_warning_text(current, "NoProgress")

@@ -130,7 +130,8 @@ def test_announced_abort_restarts_before_the_rank_exits() -> None:
 def test_only_foreign_gpu_memory_excludes_a_node(
     text: str, idle_gib: list[int], excluded: bool, is_verified: bool
 ) -> None:
-    simulated, idle = Job(), [GpuUsage(used_bytes=used << 30, total_bytes=80 << 30) for used in idle_gib]
+    simulated = Job()
+    idle = [GpuUsage(used_bytes=used << 30, total_bytes=80 << 30) for used in idle_gib]
     for attempt, step in ((1, 17), (2, 22)):
         simulated.start_ranks(0)
         failed = fail(1, [text], attempt=attempt, step=step, idle_gpus=idle)
@@ -156,7 +157,8 @@ def test_rule_for_another_node_does_not_apply_to_a_victim() -> None:
 
 @pytest.mark.parametrize(("progress", "counted"), [(0, [False] * 3 + [True]), (1, [False] * 12)])
 def test_uncounted_restarts_are_bounded_without_progress(progress: int, counted: list[bool]) -> None:
-    current, results = status(State.RUNNING), []
+    current = status(State.RUNNING)
+    results = []
     for attempt in range(1, len(counted) + 1):
         step = 17 + attempt * progress
         current = current.model_copy(update={"last_committed": committed(step, attempt)})

@@ -22,7 +22,8 @@ from tests.support.builders import NOW, PODS, State
 from tests.support.failing_job import BARE_SCRIPT, BUG, SCRIPT, SLOTS, TRAINER, FailingJob
 from tests.unit.operator.planner_cases.fixtures import make_history
 
-LOOP, LIMIT = Reason.CRASH_LOOP, Reason.RESTART_LIMIT_EXCEEDED
+LOOP = Reason.CRASH_LOOP
+LIMIT = Reason.RESTART_LIMIT_EXCEEDED
 OVER_MEMORY = (
     "The node was low on resource: memory. Threshold quantity: 100Mi, available: 40Mi. "
     "Container trainer was using {}, request is 8Gi, has larger consumption of memory. "
@@ -52,7 +53,9 @@ def with_limit(limit: int) -> dict[str, Any]:
 def test_job_gets_exactly_its_limit_and_the_same_again_after_a_retry(spec: dict[str, Any], limit: int) -> None:
     job = FailingJob(spec)
     assert job.crash_until_failed(step=1500) == (LIMIT, limit)
-    job.pods, job.restart_request, job.seconds = {}, "retry", job.seconds + 60
+    job.pods = {}
+    job.restart_request = "retry"
+    job.seconds = job.seconds + 60
     job.prepare()
     assert job.restart().crash_until_failed(step=1500) == (LIMIT, 2 * limit)
 
@@ -107,7 +110,8 @@ def test_rising_numbers_of_a_script_that_starts_over_are_no_progress() -> None:
 
 @pytest.mark.parametrize(("setback", "failures"), [("PodEvicted", 1), ("NodeLost", 4)])
 def test_saving_steps_again_is_progress_only_after_a_disruption(setback: str, failures: int) -> None:
-    history, restored = make_history(1000, reason=setback), CheckpointId(500, 1)
+    history = make_history(1000, reason=setback)
+    restored = CheckpointId(500, 1)
     before = builders.status(
         attempt=2, failure_history=history, restored=restored, saved_step=1000, failures_without_progress=3
     )
@@ -261,7 +265,8 @@ def list_replacements(job: FailingJob, error: str, count: int, slots: tuple[int,
     """Crash several times, and return the most that was replaced after each crash."""
     replacements = []
     for _ in range(count):
-        pods, boots = dict(job.pods), dict(job.boots)
+        pods = dict(job.pods)
+        boots = dict(job.boots)
         job.crash(error, slots=slots)
         changes = {
             "all pods": job.pods[0] != pods[0],

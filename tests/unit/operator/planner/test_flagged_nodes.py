@@ -57,7 +57,8 @@ class Cluster:
 
     def __init__(self, *flags: Flag, table: SignalTable | None = None, gpus: int = 8, cpu_nodes: int = 0) -> None:
         table = table or load_presets()
-        self.flags, self.gpus = {f"node{number}": flag for number, flag in enumerate(flags)}, gpus
+        self.flags = {f"node{number}": flag for number, flag in enumerate(flags)}
+        self.gpus = gpus
         self.nodes: ObjectCache[NodeRecord] = ObjectCache({}, lambda before, after: None)
         devices: ObjectCache[AscendRecord] = ObjectCache(
             {"node": lambda record: record.node}, lambda before, after: None

@@ -29,7 +29,9 @@ class DiskFillingJob:
     """A simulated job in which every pod of slot 1 exceeds its storage limit."""
 
     def __init__(self) -> None:
-        self.status, self.seconds, self.incarnation = status(), 0.0, 1
+        self.status = status()
+        self.seconds = 0.0
+        self.incarnation = 1
 
     def plan_at(self, *pods: Pod, reports: dict[int, Report], after: float = 1.0) -> Plan:
         self.seconds += after

@@ -105,7 +105,8 @@ def test_store_outage_never_causes_a_start_without_a_checkpoint() -> None:
 def test_retry_returns_to_the_newest_checkpoint() -> None:
     job = crash_after_three_saves().fail_to_load().fail_to_load().fail_to_load()
     job.crash_until_failed()
-    job.pods, job.restart_request = {}, "retry"
+    job.pods = {}
+    job.restart_request = "retry"
     job.prepare()
     assert job.restart().restored_steps[-1] == 30
 
@@ -117,7 +118,8 @@ def test_setting_turns_off_only_the_injection() -> None:
 
 @pytest.mark.parametrize("state", [None, *StateVerdict])
 def test_restored_checkpoint_is_kept_until_its_resume_is_verified(state: StateVerdict | None) -> None:
-    job, restored = crash_after_three_saves(), checkpoint(30)
+    job = crash_after_three_saves()
+    restored = checkpoint(30)
     assert job.directives[0].keep.pins.pending == restored
     evidence = ResumeEvidence(checkpoint=restored, is_confirmed=True, has_continued=True, was_read=True, state=state)
     plan = job.reconcile(*(job.report(slot, 31, checkpoint_use=CheckpointUse(resume=evidence)) for slot in SLOTS))

@@ -64,7 +64,8 @@ def test_no_rule_can_be_removed(rule: object, monkeypatch: pytest.MonkeyPatch) -
 def test_plans_preserve_counters_and_the_committed_checkpoint(kind: str) -> None:
     """Attempt and incarnation numbers never decrease, and the last committed checkpoint is never cleared."""
     for case in CASES:
-        before, after = case.world.job.status, planner.plan(as_kind(case.world, kind)).status
+        before = case.world.job.status
+        after = planner.plan(as_kind(case.world, kind)).status
         assert after.attempt >= before.attempt and after.next_incarnation >= before.next_incarnation, case.name
         assert before.last_committed is None or after.last_committed is not None, case.name
 
@@ -121,14 +122,13 @@ def count_instructions(world: World) -> int:
 
 
 def large_world(situation: str, nodes: int) -> World:
-    pods, reports, persisted = (
-        [*map(pod, range(nodes))],
-        {slot: training_report(slot) for slot in range(nodes)},
-        status(),
-    )
+    pods = [*map(pod, range(nodes))]
+    reports = {slot: training_report(slot) for slot in range(nodes)}
+    persisted = status()
     match situation:
         case "created":
-            persisted, pods = NEW_STATUS, []
+            persisted = NEW_STATUS
+            pods = []
         case "starting ranks":
             persisted = restarting(last_committed=committed(10))
             reports = {slot: quiesced_report(slot, 2, local_checkpoints=(checkpoint(17),)) for slot in range(nodes)}

@@ -165,16 +165,15 @@ def test_warning_about_an_inexact_resume_stays_on_the_finished_job(difference: F
 
 
 def test_start_from_the_beginning_is_reported_with_its_known_cause() -> None:
-    script, finding = (
-        Script().restart(),
-        Finding(cause="It is a trial.", remedy="Store the study.", affects_resume=True),
-    )
+    script = Script().restart()
+    finding = Finding(cause="It is a trial.", remedy="Store the study.", affects_resume=True)
     script.report(1, at_step(0, 0), at_step(0, 1), use={"findings": (finding,)})
     assert get_warning_text(script.status, "ResumeUnverified") == "It is a trial. Store the study."
 
 
 def test_late_report_of_one_pod_causes_no_warning() -> None:
-    script, late = Script().restart(), UNREAD | {"has_continued": False}
+    script = Script().restart()
+    late = UNREAD | {"has_continued": False}
     script.report(1, READ, late)
     assert script.outcome is ResumeOutcome.PENDING
     script.seconds += 10
@@ -230,7 +229,8 @@ def test_job_that_stores_nothing_says_where_to_write(empty_pods: int, has_checkp
 
 
 def test_overdue_upload_names_the_outputs_and_keeps_the_pods() -> None:
-    script, use = Script(), CheckpointUse(detected=True)
+    script = Script()
+    use = CheckpointUse(detected=True)
     reports = [
         structs.replace(exited_report(slot, 0), uploads_done=False, checkpoint_use=use, warnings=UNSAVED)
         for slot in (0, 1)

@@ -18,7 +18,8 @@ READY = ForkPoint()
 
 def start(script: Script, second_pod: ForkPoint | None = READY) -> Start:
     """Start the ranks of the next attempt."""
-    attempt, pods = script.status.attempt, enumerate((READY, second_pod))
+    attempt = script.status.attempt
+    pods = enumerate((READY, second_pod))
     script.reconcile(
         *(quiesced_report(slot, attempt, local_checkpoints=(SAVED,), fork_point=pod) for slot, pod in pods)
     )

@@ -286,7 +286,8 @@ def test_upload_failure_in_one_pod_names_that_pod() -> None:
 
 
 def test_changing_scheduler_counts_do_not_repeat_the_spare_warning() -> None:
-    persisted, events = status(), 0
+    persisted = status()
+    events = 0
     for nodes in (7, 8, 9):
         message = f"0/120 nodes are available: {nodes} Insufficient memory"
         spare = pod(

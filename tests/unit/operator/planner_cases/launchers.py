@@ -21,7 +21,8 @@ from tests.unit.operator.planner_cases.fixtures import Case, Check, all_of, atte
 
 SCRIPT = ["bash", "run.sh"]
 PROGRAM = ["python", "train.py"]
-PER_RANK, PER_NODE = LaunchMode.PER_RANK, LaunchMode.PER_NODE
+PER_RANK = LaunchMode.PER_RANK
+PER_NODE = LaunchMode.PER_NODE
 
 
 def starting_world(mode: LaunchMode | None, **fields: Any) -> World:

@@ -126,10 +126,12 @@ async def test_report_is_stored_and_answered(harness: Harness) -> None:
 
 
 async def test_a_directive_is_pushed_when_it_changes_and_not_when_it_does_not(harness: Harness) -> None:
-    first, second = Directive(attempt=1, run=False, slot=0), Directive(attempt=1, run=True, slot=0)
+    first = Directive(attempt=1, run=False, slot=0)
+    second = Directive(attempt=1, run=True, slot=0)
     other = Directive(attempt=1, run=True, slot=1)
     harness.agent_server.publish(JOB, {"pod-0": first})
-    socket, later = await harness.connect("t0"), await harness.connect("t1")
+    socket = await harness.connect("t0")
+    later = await harness.connect("t1")
     await socket.send_bytes(messages.encode(REPORT))
     assert await directive(socket) == first
     harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=1, run=False, slot=0), "pod-1": other})
@@ -173,7 +175,8 @@ async def test_no_directive_is_sent_without_the_lease(harness: Harness) -> None:
 async def test_a_pod_that_the_plan_does_not_name_gets_no_directive(harness: Harness) -> None:
     harness.agent_server.publish(JOB, {"pod-0": Directive(attempt=1, run=True, slot=0)})
     harness.agent_server.publish(JOB, {"pod-1": Directive(attempt=1, run=True, slot=1)})
-    left_out, named = await harness.connect("t0"), await harness.connect("t1")
+    left_out = await harness.connect("t0")
+    named = await harness.connect("t1")
     await left_out.send_bytes(messages.encode(REPORT))
     await eventually("the first report is stored", lambda: "pod-0" in harness.agent_server.agents(JOB))
     await named.send_bytes(messages.encode(replace_report(incarnation=1)))

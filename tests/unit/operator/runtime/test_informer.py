@@ -176,7 +176,8 @@ async def wait_for_script(server: Server) -> None:
 
 
 async def test_list_then_watch() -> None:
-    server, log = Server(), Log()
+    server = Server()
+    log = Log()
     server.lists = [page(body("a", 3), version=5)]
     server.streams = [[event("ADDED", body("b", 6)), event("MODIFIED", body("a", 7, "Running")), bookmark(50)]]
     with watching(server, log) as watch:
@@ -190,7 +191,8 @@ async def test_list_then_watch() -> None:
     "gone", [event("ERROR", {"code": 410, "message": "too old"}), Gone("410 too old")], ids=["in the stream", "answer"]
 )
 async def test_410_lists_again_and_deletes_what_vanished(gone: bytes | Exception) -> None:
-    server, log = Server(), Log()
+    server = Server()
+    log = Log()
     server.lists = [page(body("a", 3), body("b", 4), version=5), page(body("b", 4), version=90)]
     server.streams = [[gone]]
     with watching(server, log):
@@ -210,7 +212,8 @@ async def test_410_lists_again_and_deletes_what_vanished(gone: bytes | Exception
 async def test_interrupted_watch_resumes_from_the_last_event(
     end: bytes | Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server, log = Server(), Log()
+    server = Server()
+    log = Log()
     server.lists = [page(version=5)]
     server.streams = [[event("ADDED", body("a", 6)), bookmark(40), end], [end], [event("ADDED", body("b", 41))]]
     with watching(server, log):
@@ -221,7 +224,8 @@ async def test_interrupted_watch_resumes_from_the_last_event(
 
 async def test_watch_progress_resets_the_backoff() -> None:
     """Some proxies regularly close healthy connections."""
-    server, log = Server(), Log()
+    server = Server()
+    log = Log()
     server.lists = [page(version=5)]
     server.streams = [[bookmark(number), Unavailable("cut")] for number in range(10, 24)]
     with watching(server, log, backoff_seconds=(0.01, 100.0)):
@@ -229,7 +233,8 @@ async def test_watch_progress_resets_the_backoff() -> None:
 
 
 async def test_a_failing_list_is_tried_again() -> None:
-    server, log = Server(), Log()
+    server = Server()
+    log = Log()
     server.lists = [Unavailable("refused"), Gone("continue"), Gone("continue"), page(body("a", 3), version=5)]
     with watching(server, log) as watch:
         await wait_for_script(server)
@@ -237,7 +242,8 @@ async def test_a_failing_list_is_tried_again() -> None:
 
 
 async def test_unparsable_object_is_skipped(caplog: pytest.LogCaptureFixture) -> None:
-    server, log = Server(), Log()
+    server = Server()
+    log = Log()
     broken = body("broken", 6)
     broken["status"]["phase"] = 7
     server.lists = [page(broken, body("a", 3), version=5)]
@@ -248,7 +254,8 @@ async def test_unparsable_object_is_skipped(caplog: pytest.LogCaptureFixture) ->
 
 
 async def test_idle_connection_is_not_progress() -> None:
-    server, log = Server(), Log()
+    server = Server()
+    log = Log()
     server.lists = [page(version=5)]
     server.streams = [[301.0, Unavailable("broken")]]
     with watching(server, log) as watch:
@@ -259,7 +266,8 @@ async def test_idle_connection_is_not_progress() -> None:
 
 
 async def test_idle_timeout_without_missed_changes_is_not_a_failure(caplog: pytest.LogCaptureFixture) -> None:
-    server, log = Server(), Log()
+    server = Server()
+    log = Log()
     server.lists = [page(body("a", 3), version=5), page(body("a", 3), version=5)]
     server.streams = [[70.0, WatchTimeout("nothing came for 70 s")]]
     with watching(server, log) as watch:
@@ -268,7 +276,8 @@ async def test_idle_timeout_without_missed_changes_is_not_a_failure(caplog: pyte
 
 
 async def test_watch_age_grows_if_changes_are_missed(caplog: pytest.LogCaptureFixture) -> None:
-    server, log = Server(), Log()
+    server = Server()
+    log = Log()
     server.lists = [page(body("a", 3), version=5), page(body("a", 9, "Running"), version=9), page(version=12)]
     server.streams = [[70.0, WatchTimeout("nothing came for 70 s")], [140.0, WatchTimeout("nothing came for 70 s")]]
     with watching(server, log) as watch:
@@ -279,7 +288,8 @@ async def test_watch_age_grows_if_changes_are_missed(caplog: pytest.LogCaptureFi
 
 
 async def test_bookmarks_are_progress() -> None:
-    server, log = Server(), Log()
+    server = Server()
+    log = Log()
     server.lists = [page(version=5)]
     now = [0.0]
     lines: asyncio.Queue[bytes] = asyncio.Queue()

@@ -22,7 +22,8 @@ SECONDS = 0.5
 async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the event loop in virtual time that jumps to the next timer, so that system load has no effect."""
     loop: Any = asyncio.get_running_loop()
-    now, select = loop.time(), loop._selector.select
+    now = loop.time()
+    select = loop._selector.select
 
     def advance(seconds: float | None) -> Any:
         nonlocal now
@@ -121,7 +122,8 @@ async def test_a_free_lease_is_taken_and_renewed() -> None:
 
 
 async def test_leadership_ends_before_the_lease_expires() -> None:
-    server, now = Server(), [0.0]
+    server = Server()
+    now = [0.0]
     leader = Lease(server, release="ns/a", pod_name="", pod_uid="p", process="1", seconds=30.0, clock=lambda: now[0])
     await leader.acquire()
     now[0] = 19.9
@@ -170,7 +172,8 @@ async def test_deleted_pod_keeps_the_lease_while_it_renews() -> None:
 
 async def test_candidate_waits_for_a_running_leader_of_the_same_release() -> None:
     server = Server()
-    holder, second = lease(server), lease(server, pod="pod-2")
+    holder = lease(server)
+    second = lease(server, pod="pod-2")
     await holder.acquire()
     with renewing(holder):
         with pytest.raises(TimeoutError):
@@ -310,7 +313,8 @@ class SlowServer(Server):
 
 @pytest.mark.parametrize("write_seconds", [6, 30])
 async def test_lease_is_extended_only_while_the_api_server_is_slow(write_seconds: float) -> None:
-    server, clock = SlowServer(write_seconds=write_seconds), asyncio.get_running_loop().time
+    server = SlowServer(write_seconds=write_seconds)
+    clock = asyncio.get_running_loop().time
     leader = Lease(server, release="ns/a", pod_name="", pod_uid="p", process="1", seconds=15, clock=clock)
     await leader.acquire()
     with renewing(leader):
@@ -329,7 +333,9 @@ class UnreliableLink:
     """One process's connection to the server. Requests and responses are delayed or lost, sometimes for a long time."""
 
     def __init__(self, server: Server, rng: random.Random) -> None:
-        self._server, self._rng, self._broken_until = server, rng, 0.0
+        self._server = server
+        self._rng = rng
+        self._broken_until = 0.0
 
     def __getattr__(self, name: str) -> Any:
         async def call(*arguments: Any) -> Any:
@@ -352,7 +358,8 @@ class UnreliableLink:
 @pytest.mark.parametrize("seed", range(4))
 async def test_two_processes_never_hold_the_lease_at_once(seed: int) -> None:
     """Pod 0 counts as force-deleted, although its process still runs."""
-    server, rng = Server(gone={"ns/name/0"}), random.Random(seed)
+    server = Server(gone={"ns/name/0"})
+    rng = random.Random(seed)
     clock = asyncio.get_running_loop().time
     leases = [
         Lease(

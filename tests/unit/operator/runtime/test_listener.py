@@ -17,7 +17,8 @@ from tools.processes.waiting import eventually
 LIMITS = Limits(
     connections=12, connections_per_source=8, request_bytes=10_000, total_bytes=25_000, rate_per_source=1000
 )
-HONEST, HOSTILE = "127.0.0.2", "127.0.0.3"
+HONEST = "127.0.0.2"
+HOSTILE = "127.0.0.3"
 
 
 def build_request(body_bytes: int, sent_bytes: int, path: str = "/") -> bytes:

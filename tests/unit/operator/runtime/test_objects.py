@@ -142,10 +142,8 @@ def test_node_readiness(ready: str | None, expected: bool) -> None:
 
 
 def test_node_traits_include_permanent_taints_and_devices() -> None:
-    gpu, pressure = (
-        {"key": "gpu", "effect": "NoSchedule"},
-        {"key": "node.kubernetes.io/memory-pressure", "effect": "NoSchedule"},
-    )
+    gpu = {"key": "gpu", "effect": "NoSchedule"}
+    pressure = {"key": "node.kubernetes.io/memory-pressure", "effect": "NoSchedule"}
     body = msgspec.json.decode(node("True", pressure, gpu))
     body["spec"]["unschedulable"] = True
     body["status"]["allocatable"] = {"cpu": "8", "nvidia.com/gpu": "8", "rdma/hca": "1"}

@@ -93,7 +93,8 @@ async def test_in_cluster_client_ignores_proxy_variables(
 async def test_leadership_is_checked_after_queuing(served: tuple[FakeServer, Transport]) -> None:
     """The Lease can be lost while a request waits in the queue."""
     server, transport = served
-    release, paths = asyncio.Event(), list[str]()
+    release = asyncio.Event()
+    paths = list[str]()
 
     async def answer(request: web.BaseRequest) -> web.Response:
         paths.append(request.path)
@@ -118,7 +119,8 @@ async def test_leadership_is_checked_after_queuing(served: tuple[FakeServer, Tra
 
 async def test_concurrent_requests_are_limited(served: tuple[FakeServer, Transport]) -> None:
     server, transport = served
-    release, in_flight = asyncio.Event(), 0
+    release = asyncio.Event()
+    in_flight = 0
 
     async def answer(request: web.BaseRequest) -> web.Response:
         nonlocal in_flight

@@ -57,7 +57,8 @@ def check_error_code(
     """Classify an alert delivery by the error code in the JSON body, because chat bots return HTTP 200 on errors
     too."""
     by_status = check_http_status(response)
-    code, text = _read_error_code(response.body, code_names), " ".join(response.body.split())
+    code = _read_error_code(response.body, code_names)
+    text = " ".join(response.body.split())
     if code is None and by_status.outcome is DeliveryStatus.SENT:
         # A 200 from a proxy or login page does not prove delivery.
         return DeliveryResult(DeliveryStatus.RETRY, f"no {code_names[0]} in the response: {text}")

@@ -71,7 +71,8 @@ def _select_detailed(message: Message) -> list[int]:
 
 
 def _build_content(message: Message, shown: list[RenderedAlert]) -> Content:
-    alerts, language = message.display_order, message.language
+    alerts = message.display_order
+    language = message.language
     notes = []
     if omitted := Counter(str(alert.kind) for alert in alerts[len(shown) :]):
         kinds = ", ".join(f"{number} {kind}" for kind, number in omitted.most_common())
