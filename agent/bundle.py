@@ -22,8 +22,21 @@ PROGRAMS = {
     "py-spy": str(SITE_PACKAGES / "bin/py-spy"),
 }
 UNUSED_STDLIB = shutil.ignore_patterns(
-    *("__pycache__", "config-*", "*curses*", "*dbm*", "distutils", "ensurepip", "lib2to3", "nis.*", "pydoc*"),
-    *("readline.*", "sitecustomize.py", "test", "_test*", "turtle.py", "venv"),
+    "__pycache__",
+    "config-*",
+    "*curses*",
+    "*dbm*",
+    "distutils",
+    "ensurepip",
+    "lib2to3",
+    "nis.*",
+    "pydoc*",
+    "readline.*",
+    "sitecustomize.py",
+    "test",
+    "_test*",
+    "turtle.py",
+    "venv",
 )
 AWS_SERVICES = ("s3", "signin", "sso", "sso-oidc", "sts")
 """The agent calls S3, and boto3's credential providers call the others."""

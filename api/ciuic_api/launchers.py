@@ -22,12 +22,18 @@ MPI_REMEDY = (
 LAUNCHERS = frozenset(
     {
         *MPI_LAUNCHERS,
-        *("torchrun", "torch.distributed.run", "torch.distributed.launch"),
-        *("accelerate launch", "accelerate-launch", "accelerate.commands.launch"),
-        *("deepspeed", "deepspeed.launcher.runner"),
+        "torchrun",
+        "torch.distributed.run",
+        "torch.distributed.launch",
+        "accelerate launch",
+        "accelerate-launch",
+        "accelerate.commands.launch",
+        "deepspeed",
+        "deepspeed.launcher.runner",
         *(f"trl {task}" for task in ("sft", "dpo", "grpo", "kto", "reward", "rloo")),
         *(f"swift {task}" for task in ("sft", "pt", "rlhf")),
-        *("llamafactory-cli train", "axolotl train"),
+        "llamafactory-cli train",
+        "axolotl train",
     }
 )
 """Programs, Python modules and subcommands that start their own workers."""

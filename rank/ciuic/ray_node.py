@@ -92,10 +92,15 @@ def build_start_command(address: str, options: Sequence[str]) -> list[str]:
         SHM_SHARE * shutil.disk_usage("/dev/shm").free, MEMORY_SHARE * memory_bytes, MAX_OBJECT_STORE_BYTES
     )
     return [
-        *(sys.executable, "-m", "ray.scripts.scripts", "start", "--disable-usage-stats"),
+        sys.executable,
+        "-m",
+        "ray.scripts.scripts",
+        "start",
+        "--disable-usage-stats",
         f"--node-ip-address={address}",
         f"--object-store-memory={max(MIN_OBJECT_STORE_BYTES, int(store_bytes))}",
-        *("--min-worker-port=0", "--max-worker-port=0"),
+        "--min-worker-port=0",
+        "--max-worker-port=0",
         *options,
         *shlex.split(os.environ.get(OPTIONS_ENV, "")),
     ]

@@ -16,8 +16,14 @@ from tests.support.builders import training_report
 
 SIZED_TYPES = (inspect.StrType, inspect.VarTupleType, inspect.DictType)
 FIXED_TYPES = (
-    *(inspect.StructType, inspect.DataclassType, inspect.EnumType, inspect.LiteralType),
-    *(inspect.IntType, inspect.FloatType, inspect.BoolType, inspect.NoneType),
+    inspect.StructType,
+    inspect.DataclassType,
+    inspect.EnumType,
+    inspect.LiteralType,
+    inspect.IntType,
+    inspect.FloatType,
+    inspect.BoolType,
+    inspect.NoneType,
 )
 SELF_TRUNCATING = re.compile(
     r"adapters\.name|divergence\.cause|(adapters|restore_failed|rollback)\.message|.*(findings\W*|defect|limitation|obstacle|problem)\.(cause|remedy)"

@@ -83,8 +83,15 @@ def chart(helm: Command, kubectl: Command) -> None:
     """Clean up earlier test runs and install the chart, without waiting for the operator."""
     cleanup.remove_leftovers(kubectl, helm, RELEASE_NAMESPACE)
     helm(
-        *("install", RELEASE, str(CHART), "--namespace", RELEASE_NAMESPACE, "--create-namespace"),
-        *("--set", VALUES, "--take-ownership"),
+        "install",
+        RELEASE,
+        str(CHART),
+        "--namespace",
+        RELEASE_NAMESPACE,
+        "--create-namespace",
+        "--set",
+        VALUES,
+        "--take-ownership",
     )
     jobs.wait_until("jobs are served", lambda: "Established" in kubectl(*ESTABLISHED, check=False).stdout)
 

@@ -515,9 +515,16 @@ class Launcher:
 
 RANK_VARIABLES = frozenset(
     {
-        *("LOCAL_RANK", "GROUP_RANK", "ROLE_RANK", "ROLE_WORLD_SIZE", "ROLE_NAME"),
+        "LOCAL_RANK",
+        "GROUP_RANK",
+        "ROLE_RANK",
+        "ROLE_WORLD_SIZE",
+        "ROLE_NAME",
         *(f"TORCHELASTIC_{name}" for name in ("RUN_ID", "RESTART_COUNT", "MAX_RESTARTS", "USE_AGENT_STORE")),
-        *(rank_env.PROGRESS_FILE, rank_env.RANK_ENV, flight_recorder.ENV, fault_injection.ENV),
+        rank_env.PROGRESS_FILE,
+        rank_env.RANK_ENV,
+        flight_recorder.ENV,
+        fault_injection.ENV,
     }
 )
 """A command that runs once per pod does not get these variables, or a front end would act as a worker itself."""

@@ -29,8 +29,18 @@ _JOB_PREFIXES = ("CIUIC_", "MASTER_", "PET_", "TORCHELASTIC_")
 _DESCRIPTIVE_VARIABLES = frozenset(
     f"CIUIC_{name}"
     for name in (
-        *("JOB", "POD_NAME", "POD_IP", "NODE_NAME", "ACCELERATOR", "BACKEND", "USE_CPU", "USE_ACCELERATOR"),
-        *("CACHE_DIR", "CHECKPOINT_DIR", "RESUME_FROM", "RESUME_STEP"),
+        "JOB",
+        "POD_NAME",
+        "POD_IP",
+        "NODE_NAME",
+        "ACCELERATOR",
+        "BACKEND",
+        "USE_CPU",
+        "USE_ACCELERATOR",
+        "CACHE_DIR",
+        "CHECKPOINT_DIR",
+        "RESUME_FROM",
+        "RESUME_STEP",
     )
 )
 """Only these of our variables are kept, so that a new one cannot connect a command to the job by accident."""

@@ -18,8 +18,15 @@ ListObjects = Callable[[Resource], Awaitable[Sequence[Json]]]
 """Lists all objects of a cluster-scoped resource. The list is empty if the API is not installed."""
 
 PLACEMENT_FIELDS = (
-    *("affinity", "nodeSelector", "overhead", "priorityClassName", "resourceClaims", "resources", "runtimeClassName"),
-    *("tolerations", "topologySpreadConstraints"),
+    "affinity",
+    "nodeSelector",
+    "overhead",
+    "priorityClassName",
+    "resourceClaims",
+    "resources",
+    "runtimeClassName",
+    "tolerations",
+    "topologySpreadConstraints",
 )
 """These pod fields and the containers' resources determine which quota and nodes a pod can use."""
 

@@ -44,8 +44,12 @@ MAX_SETTINGS_CHARACTERS = 16 * 1024
 MERGED_BLOCKS = ("network", "memory", "scheduling", "runPolicy")
 """Each field of these blocks comes from the class unless the job sets it."""
 FIELDS_WITHOUT_SERVER_DEFAULT = (
-    *("accelerator", "checkpoint.s3", "network.rdma", "scheduling.releaseAfterSeconds"),
-    *("memory.shm", "memory.transparentHugePages"),
+    "accelerator",
+    "checkpoint.s3",
+    "network.rdma",
+    "scheduling.releaseAfterSeconds",
+    "memory.shm",
+    "memory.transparentHugePages",
 )
 """If the API server filled these in, nobody could tell whether a job has overridden its class."""
 

@@ -103,8 +103,20 @@ changing one starts the job over in new pods."""
 
 REPLACES_PODS = (
     "elastic.minNodes",
-    *("code", "datasets", "packageIndex", "env", "resources"),
-    *("image", "podTemplate", "command", "args", "launchMode", "hook", "network", "memory", "cache"),
+    "code",
+    "datasets",
+    "packageIndex",
+    "env",
+    "resources",
+    "image",
+    "podTemplate",
+    "command",
+    "args",
+    "launchMode",
+    "hook",
+    "network",
+    "memory",
+    "cache",
     *(f"checkpoint.{name}" for name in ("transferConcurrency", "secretName")),
     *(f"checkpoint.{name}" for name in ("pattern", "exclude", "completionMarker", "resumeArgs", "automaticSaves")),
     *(

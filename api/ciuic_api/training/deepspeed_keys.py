@@ -6,14 +6,19 @@ from .deepspeed_schema import SPELLINGS
 
 AUTO_KEYS = frozenset(
     {
-        *("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "gradient_clipping"),
-        *("fp16.enabled", "bf16.enabled"),
+        "train_batch_size",
+        "train_micro_batch_size_per_gpu",
+        "gradient_accumulation_steps",
+        "gradient_clipping",
+        "fp16.enabled",
+        "bf16.enabled",
         *(f"optimizer.params.{key}" for key in ("lr", "betas", "eps", "weight_decay")),
         *(
             f"scheduler.params.{key}"
             for key in ("warmup_min_lr", "warmup_max_lr", "warmup_num_steps", "total_num_steps")
         ),
-        *("zero_optimization.reduce_bucket_size", "zero_optimization.stage3_prefetch_bucket_size"),
+        "zero_optimization.reduce_bucket_size",
+        "zero_optimization.stage3_prefetch_bucket_size",
         "zero_optimization.stage3_param_persistence_threshold",
     }
 )
@@ -49,24 +54,46 @@ def _offload(*keys: str) -> tuple[str, ...]:
 _SELECTED_BY_TRAINER = "the trainer selects the communication and memory layout"
 _IGNORED_BY_REASON = {
     _SELECTED_BY_TRAINER: (
-        *("prescale_gradients", "gradient_predivide_factor", "sparse_gradients", "disable_allgather"),
-        *("seq_parallel_communication_data_type", "use_data_before_expert_parallelism", "disable_python_gc"),
-        *("graph_harvesting", "compile"),
+        "prescale_gradients",
+        "gradient_predivide_factor",
+        "sparse_gradients",
+        "disable_allgather",
+        "seq_parallel_communication_data_type",
+        "use_data_before_expert_parallelism",
+        "disable_python_gc",
+        "graph_harvesting",
+        "compile",
     ),
     "the trainer uses PyTorch's fused AdamW": (
-        *("zero_allow_untested_optimizer", "zero_force_ds_cpu_optimizer", "optimizer.legacy_fusion"),
-        *("optimizer.params.torch_adam", "optimizer.params.fused", "optimizer.params.foreach"),
+        "zero_allow_untested_optimizer",
+        "zero_force_ds_cpu_optimizer",
+        "optimizer.legacy_fusion",
+        "optimizer.params.torch_adam",
+        "optimizer.params.fused",
+        "optimizer.params.foreach",
         *_zero("save_muon_momentum_buffer_in_memory"),
     ),
     "spec.checkpoint and ciuic-export save the model": (
         *_zero("stage3_gather_16bit_weights_on_model_save", "stage3_gather_fp16_weights_on_model_save"),
         *_zero("elastic_checkpoint", "load_from_fp32_weights"),
         *_zero("pipeline_loading_checkpoint"),
-        *("checkpoint", "nebula", "datastates_ckpt"),
+        "checkpoint",
+        "nebula",
+        "datastates_ckpt",
     ),
     "use training.trackers and training.profile for monitoring": (
-        *("tensorboard", "wandb", "comet", "csv_monitor", "monitor_config", "comms_logger", "comms_config"),
-        *("flops_profiler", "memory_breakdown", "dump_state", "timers", "log_level"),
+        "tensorboard",
+        "wandb",
+        "comet",
+        "csv_monitor",
+        "monitor_config",
+        "comms_logger",
+        "comms_config",
+        "flops_profiler",
+        "memory_breakdown",
+        "dump_state",
+        "timers",
+        "log_level",
         *_zero("log_trace_cache_warnings", "enable_sanity_checks"),
     ),
     "training.activationCheckpointing controls the recomputation of layers": ("activation_checkpointing",),
@@ -76,8 +103,11 @@ _IGNORED_BY_REASON = {
         *_offload("fast_init", "ratio", "super_offload", "cpuadam_cores_perc"),
     ),
     "gradients, master weights and optimizer state are always kept in fp32": (
-        *("data_types", "fp16.fp16_master_weights_and_grads", "optimizer.params.fp32_optimizer_states"),
-        *("bf16.bf16_master_weights_and_grads", "bf16.bf16_optimizer_states"),
+        "data_types",
+        "fp16.fp16_master_weights_and_grads",
+        "optimizer.params.fp32_optimizer_states",
+        "bf16.bf16_master_weights_and_grads",
+        "bf16.bf16_optimizer_states",
     ),
     "the trainer always checks the gradient norm": ("bf16.check_grad_overflow", *_zero("compute_grad_norm")),
     "only fp16 uses loss scaling": tuple(

@@ -11,8 +11,16 @@ from deepseekjob.errors import ClientError
 Json = dict[str, Any]
 HANG_TIMEOUT_SECONDS = 30
 INHERITED_FIELDS = (
-    *("className", "ranksPerNode", "accelerator", "customAccelerator", "image", "network", "memory"),
-    *("env", "resources", "podTemplate"),
+    "className",
+    "ranksPerNode",
+    "accelerator",
+    "customAccelerator",
+    "image",
+    "network",
+    "memory",
+    "env",
+    "resources",
+    "podTemplate",
 )
 INHERITED_STORE_FIELDS = ("path", "secretName", "s3")
 """`checkpoint.run` is not inherited, so the self-test never touches the checkpoints of a real run."""

@@ -33,8 +33,20 @@ from .ownership import ObjectKind, Ownership, find_ownership
 
 RUN_DIRECTORIES = frozenset(
     {
-        *("manifests", "steps", "chunks", "mirror", "outputs", "export", "diagnostics", "logs", "code"),
-        *("pins", "attempts", "starts", "archive", "claims"),
+        "manifests",
+        "steps",
+        "chunks",
+        "mirror",
+        "outputs",
+        "export",
+        "diagnostics",
+        "logs",
+        "code",
+        "pins",
+        "attempts",
+        "starts",
+        "archive",
+        "claims",
     }
 )
 """The search for runs does not descend into these directories of a run."""

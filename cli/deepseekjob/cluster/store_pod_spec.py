@@ -37,8 +37,17 @@ GROUP_FIELDS = ("fsGroup", "fsGroupChangePolicy", "supplementalGroups")
 CREDENTIAL_VARIABLES = (*STORE_KEYS, "HF_TOKEN", "MODELSCOPE_API_TOKEN")
 JOB_VARIABLES = (
     *CREDENTIAL_VARIABLES,
-    *("AWS_REGION", "AWS_DEFAULT_REGION", "HF_ENDPOINT", "HF_HUB_OFFLINE", "MODELSCOPE_ENDPOINT"),
-    *("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"),
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+    "HF_ENDPOINT",
+    "HF_HUB_OFFLINE",
+    "MODELSCOPE_ENDPOINT",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
 )
 JOB_PATH_VARIABLES = ("AWS_CA_BUNDLE", "HF_HOME", "HF_HUB_CACHE", "MODELSCOPE_CACHE")
 """The volumes to which these variables point are mounted below JOB_FILES_PATH."""

@@ -45,8 +45,16 @@ MAX_FILES = 20_000
 MODIFICATION_TIME = 946_684_800
 """The year 2000. Building a wheel fails for files from before 1980."""
 GENERATED_PATTERNS = (
-    *(".git", ".hg/", ".svn/", "__pycache__/", "*.pyc", ".DS_Store"),
-    *(".ipynb_checkpoints/", ".mypy_cache/", ".pytest_cache/", ".ruff_cache/"),
+    ".git",
+    ".hg/",
+    ".svn/",
+    "__pycache__/",
+    "*.pyc",
+    ".DS_Store",
+    ".ipynb_checkpoints/",
+    ".mypy_cache/",
+    ".pytest_cache/",
+    ".ruff_cache/",
 )
 ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 GIT_TIMEOUT_SECONDS = 60

@@ -22,17 +22,22 @@ Json = dict[str, Any]
 UNKNOWN_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 STATUS_FIELDS = frozenset(field.alias for field in JobStatus.model_fields.values())
 ESSENTIAL_STATUS_FIELDS = (
-    *("state", "attempt", "ranksStarted", "nextIncarnation", "nodes", "launchMode", "schedulers", "revision"),
-    *(
-        "lastCheckpoint",
-        "lastCommitted",
-        "restored",
-        "quarantined",
-        "parent",
-        "lineage",
-        "rollback",
-        "abandonedAttempt",
-    ),
+    "state",
+    "attempt",
+    "ranksStarted",
+    "nextIncarnation",
+    "nodes",
+    "launchMode",
+    "schedulers",
+    "revision",
+    "lastCheckpoint",
+    "lastCommitted",
+    "restored",
+    "quarantined",
+    "parent",
+    "lineage",
+    "rollback",
+    "abandonedAttempt",
 )
 """Treating one of these fields as absent could reuse a number, restart the job or lose its progress."""
 IDENTITY_FIELDS = ("type", "attempt", "at", "since", "node", "slot")

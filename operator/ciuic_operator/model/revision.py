@@ -19,9 +19,26 @@ LIMIT_FIELDS = (
 """Changing one of these fields needs no new pods, but can correct a job that has failed before it trained."""
 OPTIONAL_COLLECTIONS = frozenset(
     (
-        *("metadata", "labels", "annotations", "spec", "containers", "initContainers", "imagePullSecrets", "volumes"),
-        *("affinity", "nodeSelector", "tolerations", "topologySpreadConstraints", "securityContext"),
-        *("env", "envFrom", "ports", "volumeMounts", "resources", "requests", "limits"),
+        "metadata",
+        "labels",
+        "annotations",
+        "spec",
+        "containers",
+        "initContainers",
+        "imagePullSecrets",
+        "volumes",
+        "affinity",
+        "nodeSelector",
+        "tolerations",
+        "topologySpreadConstraints",
+        "securityContext",
+        "env",
+        "envFrom",
+        "ports",
+        "volumeMounts",
+        "resources",
+        "requests",
+        "limits",
     )
 )
 """These pod fields mean the same whether they are empty or missing. Others, such as a label selector, do not."""

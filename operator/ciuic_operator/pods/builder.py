@@ -47,9 +47,13 @@ SMALL_TIER_BYTES = 1024**3
 EXCLUDED_DOMAINS = (
     "ciuic.io",
     # These schedulers would treat each pod as a workload of its own.
-    *(*LABEL_DOMAINS, "scheduling.x-k8s.io"),
+    *LABEL_DOMAINS,
+    "scheduling.x-k8s.io",
     # These tools find the objects that they have deployed by label, and may delete those that they do not know.
-    *("argocd.argoproj.io", "toolkit.fluxcd.io", "applyset.kubernetes.io", "kapp.k14s.io"),
+    "argocd.argoproj.io",
+    "toolkit.fluxcd.io",
+    "applyset.kubernetes.io",
+    "kapp.k14s.io",
 )
 EXCLUDED_KEYS = ("app.kubernetes.io/instance", "app.kubernetes.io/managed-by")
 

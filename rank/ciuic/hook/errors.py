@@ -10,17 +10,46 @@ MAX_CHAIN_LENGTH = 4096
 
 _EXTERNAL_CLASSES = frozenset(
     {
-        *("OSError", "MemoryError", "TimeoutError", "TimeoutExpired"),
-        *("OutOfMemoryError", "AcceleratorError", "CudaError", "DeferredCudaCallError"),
-        *("DistError", "DistBackendError", "RendezvousError", "BrokenExecutor", "RayError"),
+        "OSError",
+        "MemoryError",
+        "TimeoutError",
+        "TimeoutExpired",
+        "OutOfMemoryError",
+        "AcceleratorError",
+        "CudaError",
+        "DeferredCudaCallError",
+        "DistError",
+        "DistBackendError",
+        "RendezvousError",
+        "BrokenExecutor",
+        "RayError",
     }
 )
 """Classes are named, because the hook must not import a library and their modules differ between versions."""
 _EXTERNAL_PACKAGES = frozenset(
     {
-        *("http", "urllib3", "requests", "httpx", "httpcore", "aiohttp", "grpc", "pynvml"),
-        *("boto3", "botocore", "s3transfer", "awscrt", "s3torchconnectorclient", "minio", "oss2", "azure"),
-        *("google.api_core", "google.auth", "fsspec", "s3fs", "gcsfs", "multistorageclient"),
+        "http",
+        "urllib3",
+        "requests",
+        "httpx",
+        "httpcore",
+        "aiohttp",
+        "grpc",
+        "pynvml",
+        "boto3",
+        "botocore",
+        "s3transfer",
+        "awscrt",
+        "s3torchconnectorclient",
+        "minio",
+        "oss2",
+        "azure",
+        "google.api_core",
+        "google.auth",
+        "fsspec",
+        "s3fs",
+        "gcsfs",
+        "multistorageclient",
     }
 )
 _COLLECTIVE_MODULES = frozenset({"torch.distributed.distributed_c10d", "deepspeed.comm.comm"})

@@ -37,8 +37,17 @@ NO_BRIEFING = Briefing("")
 TRIAL_SUFFIX = " (search trial)"
 """Ends the framework name of a trial's stage, so that no other stage is taken for it."""
 _SEARCH_PACKAGES = (
-    *("optuna.", "hyperopt.", "ray.tune.", "wandb.agents.", "sklearn.model_selection."),
-    *("skopt.", "ax.", "nevergrad.", "flaml.", "smac.", "bayes_opt."),
+    "optuna.",
+    "hyperopt.",
+    "ray.tune.",
+    "wandb.agents.",
+    "sklearn.model_selection.",
+    "skopt.",
+    "ax.",
+    "nevergrad.",
+    "flaml.",
+    "smac.",
+    "bayes_opt.",
 )
 
 IS_OFF = (

@@ -28,9 +28,15 @@ MAX_MESSAGE_BYTES = 1 << 20
 RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 ATTEMPT_VARIABLES = frozenset(
     {
-        *(rank_env.ATTEMPT, rank_env.RANK_ENV, rank_env.PROGRESS_FILE),
-        *(checkpoint_directory.RESUME_ENV, checkpoint_directory.RESUME_STEP_ENV),
-        *(flight_recorder.ENV, fault_injection.ENV, *RENDEZVOUS_VARIABLES, "TORCHELASTIC_RESTART_COUNT"),
+        rank_env.ATTEMPT,
+        rank_env.RANK_ENV,
+        rank_env.PROGRESS_FILE,
+        checkpoint_directory.RESUME_ENV,
+        checkpoint_directory.RESUME_STEP_ENV,
+        flight_recorder.ENV,
+        fault_injection.ENV,
+        *RENDEZVOUS_VARIABLES,
+        "TORCHELASTIC_RESTART_COUNT",
     }
 )
 """The variables that change between attempts, so that a parent must not read them.

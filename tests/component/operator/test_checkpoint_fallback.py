@@ -67,7 +67,14 @@ class Script:
 
     async def run_plugin(self, command: str, *options: str) -> tuple[int | None, str]:
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "ciuic_cli", command, self.job.name, "-n", self.job.namespace, *options),
+            sys.executable,
+            "-m",
+            "ciuic_cli",
+            command,
+            self.job.name,
+            "-n",
+            self.job.namespace,
+            *options,
             env=os.environ
             | self.s3.environment()
             | {"CIUIC_TRUSTED_STORES": self.s3.endpoint}

@@ -26,8 +26,17 @@ pytestmark = [pytest.mark.suite("frameworks"), pytest.mark.timeout(1800)]
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEMPLATES = (
-    *("published", "deepseekv3", "deepseekv3_v2", "deepseek_r1_distill", "qwen2_5", "qwen3"),
-    *("llama3", "llama3_1", "gemma3", "phi3", "mistral"),
+    "published",
+    "deepseekv3",
+    "deepseekv3_v2",
+    "deepseek_r1_distill",
+    "qwen2_5",
+    "qwen3",
+    "llama3",
+    "llama3_1",
+    "gemma3",
+    "phi3",
+    "mistral",
 )
 REASONING = "<think>\nAdd them.\n</think>\n\n"
 TURNS = make_messages("2 plus 2?", "4.", "再加一呢", "等于五 🙂", "And minus 5?", "0", system="Be brief.")

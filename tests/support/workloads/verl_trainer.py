@@ -168,13 +168,15 @@ class TaskRunner:
 
 
 DEFAULTS = (
-    *(
-        "algorithm.adv_estimator=grpo",
-        f"actor_rollout_ref.rollout.n={RESPONSES}",
-        "actor_rollout_ref.rollout.name=vllm",
-    ),
-    *("data.train_batch_size=2", "data.dataloader_num_workers=0", "data.seed=1"),
-    *("trainer.logger=[]", "trainer.val_before_train=false", "trainer.balance_batch=false"),
+    "algorithm.adv_estimator=grpo",
+    f"actor_rollout_ref.rollout.n={RESPONSES}",
+    "actor_rollout_ref.rollout.name=vllm",
+    "data.train_batch_size=2",
+    "data.dataloader_num_workers=0",
+    "data.seed=1",
+    "trainer.logger=[]",
+    "trainer.val_before_train=false",
+    "trainer.balance_batch=false",
     "transfer_queue.backend.SimpleStorage.num_data_storage_units=1",
 )
 

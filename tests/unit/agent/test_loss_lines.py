@@ -31,10 +31,21 @@ from tests.support.builders import report
         *(
             (line, None)
             for line in (
-                *("val_loss=0.5", "Validation Loss: 0.5", "eval/loss 0.5", "[eval] step 10 loss 0.5", "valLoss 0.5"),
-                *("Test set: Average loss: 0.03", "loss 0.5 (validation)", "Evaluating: 10%| | 1/9 [, loss=0.5]"),
-                *("loss scale: 65536.0", "loss_weight=0.5", "saved epoch=1-loss=0.30.ckpt", "packet loss 0.5%"),
-                *("loss information", "loss = criterion(x)", "loss 3 times"),
+                "val_loss=0.5",
+                "Validation Loss: 0.5",
+                "eval/loss 0.5",
+                "[eval] step 10 loss 0.5",
+                "valLoss 0.5",
+                "Test set: Average loss: 0.03",
+                "loss 0.5 (validation)",
+                "Evaluating: 10%| | 1/9 [, loss=0.5]",
+                "loss scale: 65536.0",
+                "loss_weight=0.5",
+                "saved epoch=1-loss=0.30.ckpt",
+                "packet loss 0.5%",
+                "loss information",
+                "loss = criterion(x)",
+                "loss 3 times",
             )
         ),
     ],

@@ -83,7 +83,13 @@ def run_kernel(
     from torch.nn.attention.varlen import varlen_attn
 
     output = varlen_attn(
-        *(query, key, value, boundaries, boundaries, longest, longest),
+        query,
+        key,
+        value,
+        boundaries,
+        boundaries,
+        longest,
+        longest,
         scale=scale,
         window_size=(-1 if window is None else window - 1, 0),
         enable_gqa=query.shape[1] != key.shape[1],
@@ -102,7 +108,11 @@ def _attend(
         value = pad(value, (0, key_size - value_size))
     query, key, value = (tensor.transpose(1, 2).flatten(0, 1) for tensor in (query, key, value))
     output = run_kernel(
-        *(query, key, value, options["cu_seq_lens_q"], options["max_length_q"]),
+        query,
+        key,
+        value,
+        options["cu_seq_lens_q"],
+        options["max_length_q"],
         scale=options.get("scaling"),
         window=options.get("sliding_window"),
     )

@@ -10,7 +10,13 @@ from ciuic_trainer.storage import Folder
 
 PATTERNS = ("*.json", "*.txt", "*.model", "*.tiktoken", "*.jinja", "*.py", "LICENSE*", "NOTICE*")
 IGNORED_PATTERNS = (
-    *(".*", "*/*", "*_results.json", "trainer_state.json", "*quant*config.json", "*.bin.index.json", "*.h5.index.json"),
+    ".*",
+    "*/*",
+    "*_results.json",
+    "trainer_state.json",
+    "*quant*config.json",
+    "*.bin.index.json",
+    "*.h5.index.json",
     "adapter_config.json",
 )
 """These files are hidden, or describe weights or a training run that an export does not contain."""

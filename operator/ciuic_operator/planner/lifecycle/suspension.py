@@ -47,9 +47,22 @@ from .last_upload import is_completing
 from .validation import find_spec_problem
 
 KEPT_FIELDS = (
-    *("observed_generation", "state", "state_since", "conditions", "ready_pods", "restarts", "failure_history"),
-    *("class_name", "class_settings", "schedulers", "excluded_nodes", "next_incarnation", "diagnostics_request_id"),
-    *("revision", "saved_generation", "handled_restart_request"),
+    "observed_generation",
+    "state",
+    "state_since",
+    "conditions",
+    "ready_pods",
+    "restarts",
+    "failure_history",
+    "class_name",
+    "class_settings",
+    "schedulers",
+    "excluded_nodes",
+    "next_incarnation",
+    "diagnostics_request_id",
+    "revision",
+    "saved_generation",
+    "handled_restart_request",
 )
 """These fields of the status describe the job and not its run, so they are kept when it starts over."""
 

@@ -49,11 +49,15 @@ SPACING_SECONDS = (0, 10, 60, 300, 600, 900)
 above 30 minutes, so that a job with the default limit outlasts an outage of that length."""
 MISTAKE_TYPES = frozenset(
     {
-        *("SyntaxError", "IndentationError", "TabError"),
-        *("NameError", "UnboundLocalError"),
+        "SyntaxError",
+        "IndentationError",
+        "TabError",
+        "NameError",
+        "UnboundLocalError",
         "TypeError",
         "ModuleNotFoundError",
-        *("torch.OutOfMemoryError", "torch.cuda.OutOfMemoryError"),
+        "torch.OutOfMemoryError",
+        "torch.cuda.OutOfMemoryError",
         USAGE_ERROR,
     }
 )

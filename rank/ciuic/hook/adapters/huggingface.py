@@ -44,12 +44,24 @@ FSDP_OPTIMIZER_FILE = "optimizer.bin"
 """The full state of an FSDP optimizer, which usually only rank 0 reads."""
 TOKENIZER_BYTES = 32 * 2**20
 _LOADERS = (
-    *("_load_from_checkpoint", "deepspeed_load_checkpoint", "load_from_json", "_load_callback_state"),
-    *("_load_optimizer_and_scheduler", "_load_scaler", "_load_rng_state"),
+    "_load_from_checkpoint",
+    "deepspeed_load_checkpoint",
+    "load_from_json",
+    "_load_callback_state",
+    "_load_optimizer_and_scheduler",
+    "_load_scaler",
+    "_load_rng_state",
 )
 _SAVE_METHODS = (
-    *("_save_checkpoint", "save_model", "_save", "_save_optimizer_and_scheduler", "_save_scaler", "_save_rng_state"),
-    *("_get_output_dir", "_rotate_checkpoints", "store_flos"),
+    "_save_checkpoint",
+    "save_model",
+    "_save",
+    "_save_optimizer_and_scheduler",
+    "_save_scaler",
+    "_save_rng_state",
+    "_get_output_dir",
+    "_rotate_checkpoints",
+    "store_flos",
 )
 _ENDED_EARLY = (
     "An epoch ended earlier than the Trainer expected, so a resume cannot find its position in the data.",
