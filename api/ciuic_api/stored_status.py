@@ -14,7 +14,7 @@ MAX_DECODED_BYTES = 1536 * 1024
 """etcd has this limit for an object, so compression does not allow a larger status."""
 RULE_FIELDS = ("ranksStarted", "hasEarlyEdit", "classError")
 """The CRD's transition rules read these fields of `internal`, so they are not packed."""
-PACKED_FIELDS = ("failureHistory", "resume", "adapters", "launchMode")
+PACKED_FIELDS = ("failureHistory", "resume", "adapters", "launchMode", "stateSince", "readySpares")
 PACKED_GROUP_FIELDS = {
     "progress": (
         "metrics",
@@ -22,11 +22,12 @@ PACKED_GROUP_FIELDS = {
         "stepsPerEpoch",
         "stage",
         "stageStep",
+        "lostSteps",
         "skippedSteps",
         "rollbacks",
         "ettrLastHour",
     ),
-    "checkpoints": ("runStart", "stored", "restored", "saves", "onRestart", "storeLimitation"),
+    "checkpoints": ("runStart", "stored", "restored", "saves", "onRestart", "storeLimitation", "unsavedSteps"),
 }
 """Add new details to `InternalState` instead. After a rollback, an operator would not pack other unknown fields."""
 PUBLISHED_FAILURES = 3

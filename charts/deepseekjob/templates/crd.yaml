@@ -2742,10 +2742,6 @@ spec:
                 - Suspended
                 - Complete
                 - Failed
-              stateSince:
-                type: string
-                description: When `state` last changed, in RFC 3339 format.
-                format: date-time
               reason:
                 type: string
                 description: A machine-readable reason for the state. See docs/reference/reasons.md.
@@ -2847,9 +2843,6 @@ spec:
               readyPods:
                 type: integer
                 description: The number of rank pods with a connected agent.
-              readySpares:
-                type: integer
-                description: The number of spare pods that are ready. Absent if none are requested.
               restarts:
                 type: object
                 description: The number of restarts, by cause.
@@ -3084,9 +3077,6 @@ spec:
                     type: boolean
                     description: 'If true, `step` is inferred: it is the restored checkpoint''s step plus the optimizer steps
                       counted since.'
-                  lostSteps:
-                    type: integer
-                    description: Total number of completed steps that had to be repeated after restarts.
                   ettr:
                     type: string
                     description: 'Effective training time ratio, such as `0.973`: the time spent on steps that were not lost,
@@ -3146,10 +3136,6 @@ spec:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
                         format: date-time
-                  unsavedSteps:
-                    type: integer
-                    description: The number of completed steps that a crash would lose now. Absent unless the job is running
-                      and shows its step.
               internal:
                 type: object
                 description: Opaque state of the operator. It can change in any release. `kubectl deepseek status` shows what
