@@ -66,7 +66,8 @@ def train() -> None:
     signal.signal(signal.SIGRTMIN, lambda *_: time.sleep(3600))  # The benchmark injects a hang with this signal.
     parser: Any = HfArgumentParser([Inputs, TrainingArguments])
     inputs, arguments = parser.parse_args_into_dataclasses()
-    torch.distributed.set_timeout(arguments.ddp_timeout_delta)  # The Trainer applies this option only on GPUs.
+    # The Trainer applies this option only on GPUs.
+    torch.distributed.set_timeout(arguments.ddp_timeout_delta)  # type: ignore[attr-defined, unused-ignore]
     last_checkpoint = get_last_checkpoint(arguments.output_dir) if Path(arguments.output_dir).is_dir() else None
     tokenizer: Any = AutoTokenizer.from_pretrained(inputs.model_name_or_path)
     model = AutoModelForCausalLM.from_pretrained(inputs.model_name_or_path)

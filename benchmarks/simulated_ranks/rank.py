@@ -54,7 +54,9 @@ def measure_peak_bytes(fields: dict[str, Any], ranks: int, chunked: bool) -> int
     training = _join_job(fields, ranks, zero_outputs=False)
     _replace(Device, has_varlen_attention=True)
     _replace(
-        varlen_attention, _check_kernel=_do_nothing, run_kernel=lambda *inputs, **_: _FlashAttention.apply(*inputs[:3])
+        varlen_attention,
+        _check_kernel=_do_nothing,
+        run_kernel=lambda *inputs, **_: _FlashAttention.apply(*inputs[:3]),  # type: ignore[no-untyped-call, unused-ignore]
     )
     _replace(chunked_loss, require_close=_do_nothing)
     _replace(
@@ -133,7 +135,7 @@ class _AllocationTracker(TorchDispatchMode):
     """Counts the bytes of live tensors. Large results are allocated with the right shape, but never written."""
 
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()  # type: ignore[no-untyped-call, unused-ignore]
         self.peak_bytes = self._live_bytes = 0
         self._sizes: dict[int, int] = {}
 

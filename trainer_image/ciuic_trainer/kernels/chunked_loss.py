@@ -60,7 +60,7 @@ def compute_cross_entropy(model: Any, labels: torch.Tensor, **inputs: Any) -> to
 
     def compute_losses(hidden: torch.Tensor) -> torch.Tensor:
         parameters = [parameter for parameter in chunked.head.parameters() if parameter.requires_grad]
-        losses: torch.Tensor = _TokenLosses.apply(chunked, hidden.flatten(0, 1), labels.flatten(), *parameters)
+        losses: torch.Tensor = _TokenLosses.apply(chunked, hidden.flatten(0, 1), labels.flatten(), *parameters)  # type: ignore[no-untyped-call, unused-ignore]
         return losses.view(*labels.shape, 1)
 
     with _replace_forward(chunked.head, compute_losses), _bypass_transform(module, chunked.head):

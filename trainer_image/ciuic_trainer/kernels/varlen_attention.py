@@ -82,7 +82,7 @@ def run_kernel(
     """Run causal attention on tensors of shape (tokens, heads, size). A token attends to at most `window` tokens."""
     from torch.nn.attention.varlen import varlen_attn
 
-    output = varlen_attn(
+    output = varlen_attn(  # type: ignore[call-arg, unused-ignore]
         query,
         key,
         value,

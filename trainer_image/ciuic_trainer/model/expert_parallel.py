@@ -71,7 +71,7 @@ def _forward(
     received = torch.empty_like(sent)
     torch.distributed.all_to_all_single(received, sent, group=group)
     send_sizes, receive_sizes = torch.stack((sent, received)).view(2, size, -1).sum(dim=2).tolist()
-    rows = _Exchange.apply(hidden[order // per_token], send_sizes, receive_sizes, group)
+    rows = _Exchange.apply(hidden[order // per_token], send_sizes, receive_sizes, group)  # type: ignore[no-untyped-call, unused-ignore]
     local_experts = (
         torch.arange(experts.num_experts, device=expert_indices.device)
         .repeat(size)
@@ -79,7 +79,7 @@ def _forward(
     )
     if len(local_experts):  # Empty rows still stay in the graph, because other ranks wait for the backward all-to-all.
         rows = compute(rows, local_experts.unsqueeze(1), weights.new_ones(len(local_experts), 1))
-    rows = _Exchange.apply(rows, receive_sizes, send_sizes, group)
+    rows = _Exchange.apply(rows, receive_sizes, send_sizes, group)  # type: ignore[no-untyped-call, unused-ignore]
     inverse_order = torch.empty_like(order).scatter_(0, order, torch.arange(len(order), device=order.device))
     outputs: torch.Tensor = rows[inverse_order].view(-1, per_token, hidden.shape[1]) * weights.unsqueeze(2)
     return outputs.sum(dim=1).to(hidden.dtype)
