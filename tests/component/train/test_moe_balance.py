@@ -66,7 +66,7 @@ def reference_v3_loss(logits: torch.Tensor, _chosen: torch.Tensor) -> torch.Tens
     scores = logits.sigmoid()
     total = torch.zeros(())
     for i in range(EXPERTS):
-        among = [float(scores[t, i]) in sorted(scores[t].tolist())[-TOP_K:] for t in range(TOKENS)]
+        among = [scores[t, i].item() in sorted(scores[t].tolist())[-TOP_K:] for t in range(TOKENS)]
         f = EXPERTS / (TOP_K * TOKENS) * sum(among)
         total = total + f * sum(scores[t, i] / scores[t].sum() for t in range(TOKENS)) / TOKENS
     return total
