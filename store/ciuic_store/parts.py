@@ -93,7 +93,7 @@ class FileRole(enum.IntEnum):
     """
 
     OTHER = 0
-    COMPANION = 1
+    AUXILIARY = 1
     """It was written together with the save, as a pointer is. It follows the save when that is undone."""
     LOG = 2
     """It grows by appending, and is stored up to its length."""

@@ -175,7 +175,7 @@ class SavingJob:
 
         def prepare(directive: Directive) -> None:
             pod = self.pods[directive.slot]
-            pod.group.listeners = cast(Any, {slot: other.saves.holdings for slot, other in enumerate(self.pods)})
+            pod.group.listeners = cast(Any, {slot: other.saves.staging for slot, other in enumerate(self.pods)})
             restore = Restore(checkpoint=checkpoint, tier=Tier.STORE) if checkpoint else None
             pod.saves.prepare(msgspec.structs.replace(directive, lineage=self.lineage, restore=restore), lambda: True)
             pod.saves.last_started = pod.saves.attempt

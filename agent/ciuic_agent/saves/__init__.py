@@ -5,7 +5,7 @@ the entry point, and a save passes through the other modules in this order:
 
 1. In each pod, `watcher.py` lists the `disk.py`, reads what `processes.py` reports, and gives both to `tracker.py`.
 2. In slot 0, `coordinator.py` collects the views of all pods, and `rules.py` decides that a save is complete.
-3. Each pod keeps its part in `holdings.py` until it is uploaded. `collector.py` takes automatic saves instead.
+3. Each pod keeps its part in `staging.py` until it is uploaded. `collector.py` takes automatic saves instead.
 
 After a restart, `preparation.py` continues:
 

@@ -103,7 +103,7 @@ class Attempt:
         self._disk = disk
         self._on_work = on_work
         self._expects_peers = expects_peers
-        self.watcher = watcher = Watcher(config, directive, disk, preparation.holdings, plan)
+        self.watcher = watcher = Watcher(config, directive, disk, preparation.staging, plan)
         self._is_withdrawn = preparation.outcome is not None and preparation.outcome.is_withdrawn
         self._own = plan if plan and plan.checkpoint else None
         self._loaded = automatic.build_on(self._own) if automatic else self._own

@@ -124,7 +124,7 @@ class Collector:
         """
         activity = self._watcher.activity
         stored = self._watcher.orders.stored
-        own = self._preparation.holdings.parts
+        own = self._preparation.staging.parts
         has_finished = bool(activity.stages) and not activity.is_stage_running and not self._has_restored_files
         safe_step = stored.step if stored is not None and has_finished else -1
         tiers = self._storage.get_all_tiers(self._watcher.slot)
@@ -142,7 +142,7 @@ class Collector:
         if self._storage.uploading in list_snapshots(self._storage.get_tiers(self._watcher.slot))[1:]:
             return None  # A save would replace the part that is being uploaded.
         return self._storage.choose_incoming_dir(
-            max(0, sum(estimates)), has_own_save=self._preparation.holdings.has_saved
+            max(0, sum(estimates)), has_own_save=self._preparation.staging.has_saved
         )
 
     def _has_loaded(self) -> bool:
@@ -198,7 +198,7 @@ class Collector:
             digests=limit_digests(replace(digest, step=save.step) for digest in digests),
             is_automatic=True,
             is_rank_local=save.is_rank_local,
-            base=max(self._preparation.holdings.parts, default=self._preparation.base),
+            base=max(self._preparation.staging.parts, default=self._preparation.base),
         )
         return PathSigner(directive.path_key).sign_part(part)
 

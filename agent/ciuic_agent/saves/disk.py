@@ -6,7 +6,7 @@ listed.
 
 Beside each directory, the job has a hidden one:
 
-<slot>/held/           links and copies; see `holdings.py`
+<slot>/held/           links and copies; see `staging.py`
 <slot>/*.json          the pod's `Journal` and the indexes of its parts, beside the first directory only
 <slot>/<id>.probe      an empty file by which the pods find out once whether they share the volume
 moved/<attempt>/       what a restart has moved aside

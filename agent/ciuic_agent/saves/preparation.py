@@ -34,9 +34,9 @@ from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
 from ciuic_agent.saves import rules
 from ciuic_agent.saves.confinement import PathSigner, confine_plan
 from ciuic_agent.saves.disk import Disk
-from ciuic_agent.saves.holdings import Holdings
 from ciuic_agent.saves.plan import NO_CHECKPOINT, RestorePlan, build_plan, open_stored, place_files
 from ciuic_agent.saves.restore import Outcome, Preparer, describe_leftovers
+from ciuic_agent.saves.staging import StagingArea
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Finding
@@ -76,7 +76,7 @@ class Preparation:
         config: AgentConfig,
         directive: Directive,
         disk: Disk,
-        holdings: Holdings,
+        staging: StagingArea,
         storage: AutomaticSaveStorage,
         group: PodGroup,
         repository: CheckpointRepository | None,
@@ -85,12 +85,12 @@ class Preparation:
         self._config = config
         self.directive = directive
         self.disk = disk
-        self.holdings = holdings
+        self.staging = staging
         self._group = group
         self._repository = repository
         self._is_needed = is_needed
         self.plan: RestorePlan | None = None
-        self.preparer = Preparer(disk, holdings, directive.attempt, None)
+        self.preparer = Preparer(disk, staging, directive.attempt, None)
         self.outcome: Outcome | None = None
         self.deferred: list[str] = []
         """The files that are fetched once the ranks train, or wait for them."""
@@ -110,7 +110,7 @@ class Preparation:
         disk.forget_probes()
         for root in disk.journal.roots:
             shutil.rmtree(disk.get_own_dir(root) / "fetched", ignore_errors=True)
-        holdings.discard(lambda checkpoint: not is_on_lineage(checkpoint, directive.attempt, directive.lineage))
+        staging.discard(lambda checkpoint: not is_on_lineage(checkpoint, directive.attempt, directive.lineage))
 
     def run(self, *, may_defer: bool) -> None:
         """Prepare the directories for the directive's checkpoint. Raises the errors of `CheckpointSource.prepare`."""
@@ -167,7 +167,7 @@ class Preparation:
         is_unloaded = automatic is not None and len(automatic.stages) == 1 and not self._config.resume_args
         if plan is not None and is_unloaded:
             plan = plan.skip_foreign_state()
-        self.plan, self.preparer = plan, Preparer(disk, self.holdings, self.directive.attempt, plan)
+        self.plan, self.preparer = plan, Preparer(disk, self.staging, self.directive.attempt, plan)
         self.marks = tuple(
             dict.fromkeys(mark for item in (*pods, *(plan.parts.values() if plan else ())) for mark in item.marks)
         )
@@ -205,7 +205,7 @@ class Preparation:
             peers = {
                 slot: self._listeners.get(slot) for slot in range(nodes) if slot != own and not self._group.has_failed
             }
-            owners = self._connect(checkpoint, {**peers, own: self.holdings, **self._find_tiers(checkpoint)})
+            owners = self._connect(checkpoint, {**peers, own: self.staging, **self._find_tiers(checkpoint)})
             is_replicated = checkpoint != self.base and self._config.memory_peers > 0
             replicas = self._connect(checkpoint, {(slot - 1) % nodes: peers[slot] for slot in peers if is_replicated})
             fetcher = Fetcher(
@@ -236,7 +236,7 @@ class Preparation:
         plan = self.confine(build_plan(self._config, fetcher, fetcher.read_parts(), self.directive.slot))
         self._watch(plan)
         is_stored = any(entry.extents for entry in plan.part.files.values())
-        if self._repository is not None and is_stored and not disk.journal.attempt and not self.holdings.parts:
+        if self._repository is not None and is_stored and not disk.journal.attempt and not self.staging.parts:
             writer = self._repository.find_writer(plan.part.checkpoint)
             # An earlier job of this run may have used the volume.
             if writer != self._config.job_uid and not disk.is_empty(disk.home):
@@ -292,8 +292,8 @@ class Preparation:
             members,
             self._config.nodes,
         )
-        if part is not None and is_as_saved and plan.checkpoint not in (None, *self.holdings.parts):
-            self.holdings.add(part, is_stored=True)
+        if part is not None and is_as_saved and plan.checkpoint not in (None, *self.staging.parts):
+            self.staging.add(part, is_stored=True)
 
     def read_next_batches(self, part: CheckpointPart) -> tuple[BatchDigest, ...]:
         """Return the batches that followed a save in this slot.

@@ -23,9 +23,9 @@ from pathlib import Path
 import msgspec
 
 from ciuic_agent.saves.disk import Disk, move_file
-from ciuic_agent.saves.holdings import Holdings
 from ciuic_agent.saves.patterns import is_pointer
 from ciuic_agent.saves.plan import RestoredFile, RestorePlan, create_files
+from ciuic_agent.saves.staging import StagingArea
 from ciuic_agent.saves.tracker import has_been_appended_to
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
@@ -99,9 +99,9 @@ def describe_leftovers(disk: Disk, directive: Directive, checkpoint: CheckpointI
 class Preparer:
     """Changes the directories for one attempt. Its methods raise the errors of `CheckpointSource.prepare`."""
 
-    def __init__(self, disk: Disk, holdings: Holdings, attempt: int, plan: RestorePlan | None) -> None:
+    def __init__(self, disk: Disk, staging: StagingArea, attempt: int, plan: RestorePlan | None) -> None:
         self._disk = disk
-        self._holdings = holdings
+        self._staging = staging
         self._attempt = attempt
         self._plan = plan
         self._files = {path: file for path, file in plan.files.items() if not file.is_remote} if plan else {}
@@ -183,7 +183,7 @@ class Preparer:
         if not os.path.lexists(path):  # The script may have deleted it on purpose.
             is_required = self._plan.is_required(path) and (must_rewind or bool(self._plan.name))
             return not file.is_own or is_required or (must_rewind and is_pointer(path))
-        follows_save = file.entry.role in (FileRole.SAVE, FileRole.COMPANION) or is_pointer(path)
+        follows_save = file.entry.role in (FileRole.SAVE, FileRole.AUXILIARY) or is_pointer(path)
         return follows_save and (must_rewind or not file.is_own) and self._differs(path)
 
     def _move_saves(self, names: Iterable[str], reason: str) -> set[str]:
@@ -297,7 +297,7 @@ class Preparer:
         fetched = {}
         for path in paths:
             files[path] = msgspec.structs.replace(
-                self._files[path], copy=self._holdings.find_copy(path, self._files[path].entry)
+                self._files[path], copy=self._staging.find_copy(path, self._files[path].entry)
             )
             fetched[path] = disk.get_own_dir(path) / "fetched" / hashlib.sha256(path.encode()).hexdigest()[:24]
         size_bytes = sum(file.entry.version.size_bytes for file in files.values())
@@ -319,7 +319,7 @@ class Preparer:
                     self.missing.append(path)
                     fetched.pop(path).unlink(missing_ok=True)
         if may_link:  # A copy that is linked to the script's file would change with it.
-            self._holdings.release({file.copy.stem for file in files.values() if file.copy})
+            self._staging.release({file.copy.stem for file in files.values() if file.copy})
         return fetched
 
     def finish(self, pods: Sequence[Leftovers]) -> None:

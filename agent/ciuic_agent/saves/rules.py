@@ -251,7 +251,7 @@ def _describe(views: Sequence[View], kind: SaveKind, reason: str, report: Save |
         reason=reason,
         name=names[0] if names else "",
         paths=tuple(dict.fromkeys((*names, *(report.paths if report else ())))),
-        kept=report.companions if report else (),
+        kept=report.kept if report else (),
         defect=report.defect if report else None,
         step=step,
         saved_step=saved_step,

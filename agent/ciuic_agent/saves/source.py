@@ -35,10 +35,10 @@ from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.attempt import UPDATE_SECONDS, Attempt, name_files
 from ciuic_agent.saves.collector import Collector
 from ciuic_agent.saves.disk import Disk, find_state_dir
-from ciuic_agent.saves.holdings import Holdings
 from ciuic_agent.saves.plan import build_plan, open_stored
 from ciuic_agent.saves.preparation import Preparation
 from ciuic_agent.saves.requests import SaveRequester
+from ciuic_agent.saves.staging import StagingArea
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
@@ -99,7 +99,7 @@ class ScriptSource(CheckpointSource):
         self._automatic_writers: dict[Upload, ChunkWriter] = {}
         self._deferred_upload: tuple[CheckpointId, float] | None = None
         self._disk = Disk(config, SPARE)
-        self.holdings = Holdings(self._disk, has_store=repository is not None)
+        self.staging = StagingArea(self._disk, has_store=repository is not None)
         self._shared: tuple[CheckpointId, ...] = ()
         """In a spare, the checkpoints of which its volume has the parts of all slots."""
         self._preparation: Preparation | None = None
@@ -123,14 +123,14 @@ class ScriptSource(CheckpointSource):
     # --- Attempts ---
 
     def list_local(self) -> tuple[CheckpointId, ...]:
-        return tuple(sorted({*self.holdings.parts, *self._shared, *super().list_local()}, reverse=True))
+        return tuple(sorted({*self.staging.parts, *self._shared, *super().list_local()}, reverse=True))
 
     def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
         return tuple(sorted({*super().list_local(), *list_snapshots(self._get_replica_tiers())}, reverse=True))
 
     def find_saved(self, checkpoint: CheckpointId) -> PartHolder | None:
         """Return what holds this pod's part of a checkpoint outside the tiers, for a peer that asks for it."""
-        return self.holdings if checkpoint in self.holdings.parts else None
+        return self.staging if checkpoint in self.staging.parts else None
 
     def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
         """End the previous attempt, and return the checkpoints that this pod can offer the operator for the next
@@ -140,7 +140,7 @@ class ScriptSource(CheckpointSource):
             return self.list_local()
         self._open_disk(directive)
         with self._disk.access():
-            self.holdings.discard(lambda checkpoint: not self.holdings.is_intact(checkpoint))
+            self.staging.discard(lambda checkpoint: not self.staging.is_intact(checkpoint))
         return self.list_local()
 
     def _finish_attempt(self) -> None:
@@ -160,7 +160,7 @@ class ScriptSource(CheckpointSource):
         if directive.slot != self._disk.slot:
             self._disk = Disk(config, directive.slot)
             self._shared = ()
-            self.holdings = Holdings(self._disk, has_store=self._repository is not None)
+            self.staging = StagingArea(self._disk, has_store=self._repository is not None)
         home = config.checkpoint_directory or directive.directory
         with self._disk.access():
             if self._disk.home or not home:
@@ -173,7 +173,7 @@ class ScriptSource(CheckpointSource):
                 self._shared = tuple(item for item, count in counts.items() if item and count == config.nodes)
             elif os.access(home, os.F_OK) and (config.checkpoint_directory or state.is_dir()):
                 self._disk.open(home)
-                self.holdings.load()
+                self.staging.load()
 
     def begin_preparation(self, directive: Directive, is_needed: Callable[[], bool]) -> Preparation:
         """Return the restore of the directive's attempt. A retry gets the same one."""
@@ -185,7 +185,7 @@ class ScriptSource(CheckpointSource):
                     self._config,
                     directive,
                     self._disk,
-                    self.holdings,
+                    self.staging,
                     self._storage,
                     self._group,
                     self._repository,
@@ -222,7 +222,7 @@ class ScriptSource(CheckpointSource):
             return
         writer = ChunkWriter(self._repository)
         plan = preparation.plan
-        stored = self.holdings.stored
+        stored = self.staging.stored
         if stored:
             writer.continue_from(stored[max(stored)].root, stored[max(stored)].files)
         elif plan is not None:
@@ -298,15 +298,15 @@ class ScriptSource(CheckpointSource):
     # --- Uploads ---
 
     def follow(self, context: UploadContext) -> set[CheckpointId]:
-        return super().follow(context) | self.holdings.stored.keys()
+        return super().follow(context) | self.staging.stored.keys()
 
     def list_pending(self) -> list[Upload]:
         """Own saves come first, because a commit supersedes older checkpoints.
 
         While the ranks run, slot 0 names the next.
         """
-        pending = self.holdings.list_pending()
-        named = self.holdings.uploading
+        pending = self.staging.list_pending()
+        named = self.staging.uploading
         if named in pending:
             pending.sort(key=lambda checkpoint: checkpoint != named)
         elif named is not None and not self.is_settled():
@@ -365,7 +365,7 @@ class ScriptSource(CheckpointSource):
         self, checkpoint: CheckpointId, put_shard: Callable[[ShardObject], None], is_needed: Callable[[], bool]
     ) -> None:
         """Upload a save in the script's directory. It counts as uploaded once `put_shard` has returned."""
-        local = self.holdings.parts.get(checkpoint)
+        local = self.staging.parts.get(checkpoint)
         writer = self._writer
         if local is None or writer is None:
             return
@@ -378,21 +378,21 @@ class ScriptSource(CheckpointSource):
             raise SourceDamagedError(f"{error} changed before it was uploaded") from error
         except TransferCanceledError:
             with self._disk.access():
-                self.holdings.discard(checkpoint.__eq__)
+                self.staging.discard(checkpoint.__eq__)
             raise
         self._changed = [*self._changed, writer.changed][-REPEATED_CHANGES:]
         self._unstored = None
         with self._disk.access():
-            self.holdings.mark_uploaded(stored)
+            self.staging.mark_uploaded(stored)
         self._uploaded = stored
         self._uploaded_batches = ()
         self._upload_next_batches()  # With a backlog of saves, no update would follow.
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         with self._disk.access():
-            if checkpoint == max(self.holdings.parts, default=None):
-                self._unstored = self.holdings.parts[checkpoint].part
-            self.holdings.discard(checkpoint.__eq__)
+            if checkpoint == max(self.staging.parts, default=None):
+                self._unstored = self.staging.parts[checkpoint].part
+            self.staging.discard(checkpoint.__eq__)
 
     def upload_update(self, is_needed: Callable[[], bool]) -> bool:
         """Store the waiting update of the mirror, and return whether there was one. Raises StoreError or OSError."""
@@ -406,12 +406,12 @@ class ScriptSource(CheckpointSource):
         update = attempt.update
         newest = attempt.watcher.newest
         started_at = time.monotonic()
-        if update is None or self.holdings.list_pending() or not is_needed():
+        if update is None or self.staging.list_pending() or not is_needed():
             return False
         if newest is None or newest.token == update.token:
             before = writer.list_chunks()
             with suppress(FileChangedError, TransferCanceledError):  # The next checkpoint or update has the files.
-                stored = writer.upload(self.holdings.view(update), is_needed)
+                stored = writer.upload(self.staging.view(update), is_needed)
                 repository.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)
                 used = stored.list_chunks().keys()
                 repository.delete_chunks(self._update_chunks - used)
@@ -440,7 +440,7 @@ class ScriptSource(CheckpointSource):
         does.
         """
         watcher = attempt.watcher
-        stored = self.holdings.stored
+        stored = self.staging.stored
         if self._room_findings is not None or not stored or watcher.slot > 1 or self._config.nodes == 1:
             return
         if watcher.has_own_disk and not attempt.is_final:

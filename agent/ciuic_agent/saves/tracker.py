@@ -381,7 +381,7 @@ class Tracker:
                 if path in self.known:
                     entries[path] = _carry(self.known[path])
             elif path in self._group and path in self._changed:
-                entries[path] = replace(file.entry, role=FileRole.COMPANION, step=step)
+                entries[path] = replace(file.entry, role=FileRole.AUXILIARY, step=step)
             else:
                 entries[path] = file.entry
         return entries, unfinished

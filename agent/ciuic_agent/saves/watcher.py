@@ -21,13 +21,13 @@ from ciuic_agent.saves import rules
 from ciuic_agent.saves.confinement import PathSigner
 from ciuic_agent.saves.coordinator import Assignment, Orders, Proposal
 from ciuic_agent.saves.disk import Disk
-from ciuic_agent.saves.holdings import Holdings
 from ciuic_agent.saves.patterns import Declarations, find_container, is_within_any
 from ciuic_agent.saves.plan import NO_CHECKPOINT, RestorePlan
 from ciuic_agent.saves.processes import Activity, ProcessObserver
 from ciuic_agent.saves.restore import remove_empty_directories
 from ciuic_agent.saves.resume import list_batches
 from ciuic_agent.saves.rules import Offer, View
+from ciuic_agent.saves.staging import StagingArea
 from ciuic_agent.saves.tracker import Scan, Tracker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
@@ -68,14 +68,14 @@ class Watcher:
         config: AgentConfig,
         directive: Directive,
         disk: Disk,
-        holdings: Holdings,
+        staging: StagingArea,
         plan: RestorePlan | None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Take the prepared directories as the baseline. `plan` is what was restored to them."""
         self._config = config
         self._disk = disk
-        self._holdings = holdings
+        self._staging = staging
         self._clock = clock
         self.attempt = directive.attempt
         self.slot = directive.slot
@@ -127,7 +127,7 @@ class Watcher:
             return
         with self._disk.access():
             orders = self.orders
-            self._holdings.uploading = orders.upload
+            self._staging.uploading = orders.upload
             if self.candidate is not None and self.candidate.proposal.token == orders.concluded:
                 self._conclude(self.candidate)
             self._concluded = orders.concluded
@@ -136,7 +136,7 @@ class Watcher:
             self._scan(processes, is_forced=orders.is_final)
             self._mirror_deletions(orders)
             self._record_batches(processes)
-            self._holdings.make_room()
+            self._staging.make_room()
             self._disk.store_journal()
 
     @property
@@ -197,7 +197,7 @@ class Watcher:
             reports_saves=before.reports_saves,
             changes=replace(changes, names=tuple(map(disk.shorten, declared))),
             concluded=self._concluded,
-            pending=tuple(self._holdings.list_pending()),
+            pending=tuple(self._staging.list_pending()),
             deleted=dict(self._deleted) if self.slot == 0 else {},
             written=tuple(map(disk.shorten, before.written)) if ending is Ending.SUCCEEDED else (),
         )
@@ -223,7 +223,7 @@ class Watcher:
             report,
             path=shorten(report.path),
             paths=tuple(map(shorten, report.paths)),
-            companions=tuple(map(shorten, report.companions)),
+            kept=tuple(map(shorten, report.kept)),
             observed_step=observed_step,
         )
 
@@ -361,7 +361,7 @@ class Watcher:
             is_unknown = self.newest is None or self.newest.kind < part.kind
             may_repeat = is_unknown and part.script_step not in rules.list_numbers([part.name])
             overwritten = {name for name in own if may_repeat or disk.expand(name) in self.tracker.known}
-            if self._holdings.hold(part, overwritten):
+            if self._staging.hold(part, overwritten):
                 candidate.part = part
             self.heard_at = self._clock()
             return candidate.part is not None
@@ -375,7 +375,7 @@ class Watcher:
             self.tracker.dismiss(candidate.paths)
             return
         self.tracker.accept(candidate.files)
-        self._holdings.add(part)
+        self._staging.add(part)
         self.newest = part
         self.name = part.name and str(Path(part.root, part.name))
         self.stages = candidate.stages
@@ -394,7 +394,7 @@ class Watcher:
     # --- The parts of a checkpoint ---
 
     def _get_own_part(self) -> CheckpointPart | None:
-        local = self._holdings.parts.get(self.newest.checkpoint) if self.newest else None
+        local = self._staging.parts.get(self.newest.checkpoint) if self.newest else None
         return local.part if local else None
 
     def _drop_replaced_saves(self, files: dict[str, FileEntry], kept: Sequence[str]) -> dict[str, FileEntry]:

@@ -631,7 +631,7 @@ class CheckpointEvents:
         scope: Scope,
         *,
         step: int | None = None,
-        companions: Sequence[PathLike] = (),
+        kept: Sequence[PathLike] = (),
         defect: CauseAndRemedy | None = None,
     ) -> None:
         """Report that a save has finished, including its callbacks and asynchronous writes.
@@ -642,7 +642,7 @@ class CheckpointEvents:
             path: The path that was passed to `begin_save`.
             scope: How much of the checkpoint is complete.
             step: The number of completed steps at the save, if the framework knows it.
-            companions: Older checkpoints that a resume also needs, such as the best one.
+            kept: Older checkpoints that a resume also needs, such as the best one.
             defect: A tuple of two sentences, a cause and a remedy, if a resume from this step is known to be inexact.
                 It must be equal on all ranks. The job warns at once, and never reports such a resume as Verified.
         """
@@ -667,7 +667,7 @@ class CheckpointEvents:
                 self._update(open_saves=open_saves, is_saving_state=bool(self._begun))
                 return
             job_step = None if step is None else self.to_job_step(step)
-            save = replace(begun, scope=scope, step=job_step, companions=tuple(map(_resolve, companions)))
+            save = replace(begun, scope=scope, step=job_step, kept=tuple(map(_resolve, kept)))
             if scope is Scope.FILES and self.last_save is not None and self._is_in_saved_step():
                 save = _combine_saves(self.last_save, save)
             save = replace(save, finished_at=time.monotonic(), defect=Finding(*defect) if defect else None)

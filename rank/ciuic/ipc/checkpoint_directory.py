@@ -71,7 +71,7 @@ class Save:
     scope: Scope
     step: int | None = None
     """The number of completed steps, if the framework has told it."""
-    companions: tuple[str, ...] = ()
+    kept: tuple[str, ...] = ()
     """Older checkpoints that a resume also needs, such as the best one."""
     observed_step: int | None = None
     """The last step that the hook had seen when the save began. It may be counted from the start of the attempt."""

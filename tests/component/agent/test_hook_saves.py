@@ -126,7 +126,7 @@ def test_trainer_save_finishes_after_overrides_and_callbacks(seen: Any) -> None:
         "path": "out/checkpoint-4",
         "scope": "rank",
         "step": 4,
-        "companions": ["out/checkpoint-2"],
+        "kept": ["out/checkpoint-2"],
         "observed_step": 4,
     }
     assert not seen["trainer"]["open_saves"] and seen["trainer"]["save"].items() >= save.items()
@@ -231,7 +231,7 @@ def test_lightning_resumes_in_its_earlier_directory_after_asynchronous_saves(tmp
         save = record.checkpoints.save
         assert list(observed.first_steps.values()) == [first_step] and save is not None
         assert (Path(save.path).parent, save.step, observed.open_saves) == (directory, step, ())
-        assert step == 2 or str(directory / "epoch=0-step=2.ckpt") in save.companions
+        assert step == 2 or str(directory / "epoch=0-step=2.ckpt") in save.kept
         stages = (replace(observed.stages[0], checkpoint=save.path, step=step),)
         processes.remove_record(tmp_path, record.pid)
         (tmp_path / "stages-0.json").unlink()

@@ -82,7 +82,7 @@ def test_trainer_speaks_for_its_actors(tmp_path: Path) -> None:
         "path": f"{tmp_path}/out/global_step_12",
         "scope": "job",
         "step": 12,
-        "companions": [],
+        "kept": [],
         "observed_step": 12,
     }
     assert seen["save"].items() >= expected.items()

@@ -48,12 +48,12 @@ def _save_state(original: Callable[..., Any], accelerator: Any, /, *args: Any, *
     with checkpoints.saving(path, Scope.FILES):
         result = original(accelerator, *args, **kwargs)
     if not checkpoints.has_stage:
-        _report_companions(path.absolute().parent)
+        _report_auxiliary_files(path.absolute().parent)
     return result
 
 
 @guarded
-def _report_companions(directory: Path) -> None:
+def _report_auxiliary_files(directory: Path) -> None:
     """Report the files that the script writes directly in `directory` before it trains on, such as one with its
     step."""
 

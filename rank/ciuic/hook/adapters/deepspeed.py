@@ -113,17 +113,17 @@ def _save_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, *
     step = engine.global_steps if heartbeats.is_owner(engine) and heartbeats.has_real_steps else None
     if not is_decoupled(engine):
         with checkpoints.saving(path, Scope.FILES, step=step):
-            _report_companions(path)
+            _report_auxiliary_files(path)
             return original(engine, *args, **kwargs)
     checkpoints.begin_save(path)
-    _report_companions(path)
+    _report_auxiliary_files(path)
     with checkpoints.hiding_saves():
         result = original(engine, *args, **kwargs)
     _uncommitted[id(engine)] = path, step
     return result
 
 
-def _report_companions(save: Path) -> None:
+def _report_auxiliary_files(save: Path) -> None:
     checkpoints.report_written(save.with_name(POINTER_FILE), save.with_name("zero_to_fp32.py"))
 
 

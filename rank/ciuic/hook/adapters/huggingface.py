@@ -230,9 +230,9 @@ class _Session:
         self._written = None
         best = getattr(state, "best_model_checkpoint", None)
         step = int(path.name.rpartition("-")[2])
-        companions = [best] if best and Path(best) != path else []
+        kept = [best] if best and Path(best) != path else []
         defect = self._loop.find_defect() if self._loop is not None else None
-        checkpoints.finish_save(path, Scope.RANK, step=step, companions=companions, defect=defect)
+        checkpoints.finish_save(path, Scope.RANK, step=step, kept=kept, defect=defect)
 
     # --- Events ---
 

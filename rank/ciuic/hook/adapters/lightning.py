@@ -188,7 +188,7 @@ class _Session:
         files = self._written
         self._written = []
         step = trainer.global_step
-        companions = sorted({*_list_best_checkpoints(trainer), *(file.path for file in files)})
+        kept = sorted({*_list_best_checkpoints(trainer), *(file.path for file in files)})
         # The file that was written last has the newest state of the callbacks.
         resumable = [file for file in files if file.is_resumable and _is_in_stage_directory(file.path)][-1:]
         last_paths = (getattr(callback, "last_model_path", "") for callback in trainer.checkpoint_callbacks)
@@ -203,8 +203,8 @@ class _Session:
                 if not any(file is chosen for chosen in resumable):
                     checkpoints.finish_save(file.path, Scope.FILES)
             for file in resumable:
-                others = [path for path in companions if path != file.path]
-                checkpoints.finish_save(file.path, Scope.RANK, step=step, companions=others, defect=defect)
+                others = [path for path in kept if path != file.path]
+                checkpoints.finish_save(file.path, Scope.RANK, step=step, kept=others, defect=defect)
 
         # AsyncCheckpointIO has one thread, so a task that is submitted now runs after the writes.
         executor = getattr(plugin, "_executor", None)

@@ -29,7 +29,7 @@ MAX_SMALL_BYTES = 1024**2
 """A smaller file of a save is always copied."""
 
 
-class Holdings:
+class StagingArea:
     """A `PartHolder`.
 
     Methods that change it need `Disk.access`. Its mappings are replaced as a whole, so reads need none.
