@@ -1903,8 +1903,8 @@ spec:
                     maximum: 512
                   keep:
                     type: object
-                    description: The retention policy for checkpoints in the store.
-                    default: {}
+                    description: The retention policy for checkpoints in the store. Without it, the store keeps the last 3,
+                      and every save that a `command` keeps in a directory that is lost with its pod.
                     properties:
                       last:
                         type: integer

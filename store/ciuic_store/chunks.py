@@ -7,7 +7,7 @@ upload has sent.
 Invariant: a file is in a stored part only if it was unchanged after each of its blocks had been read.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Set
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -68,8 +68,16 @@ class ChunkWriter:
         """Return the chunks of the last stored part."""
         return {extent.chunk for entry in self._previous.values() for extent in entry.extents}
 
-    def upload(self, local: LocalPart, is_needed: Callable[[], bool]) -> CheckpointPart:
+    def forget(self, paths: Set[str]) -> None:
+        """Upload these files again. A write through a memory mapping need not change the time of a file."""
+        self._pieces = {piece: stored for piece, stored in self._pieces.items() if str(piece.path) not in paths}
+
+    def upload(
+        self, local: LocalPart, is_needed: Callable[[], bool], postponed: Set[str] = frozenset()
+    ) -> CheckpointPart:
         """Upload the pieces that the store lacks, and return the part with their places. Call it again after an error.
+
+        The result has the `postponed` files only in the version, if any, that the store already has.
 
         Raises StoreError, TransferCanceledError, OSError, or FileChangedError if a file of the save itself has changed.
         """
@@ -79,7 +87,7 @@ class ChunkWriter:
             (name, piece)
             for name, entry in part.files.items()
             for piece in _split(Path(part.root, name), entry)
-            if piece not in self._pieces
+            if piece not in self._pieces and name not in postponed
         ]
         # The script may overwrite the save at any time, so it goes first.
         missing.sort(key=lambda item: part.files[item[0]].role is not FileRole.SAVE)

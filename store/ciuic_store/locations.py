@@ -104,6 +104,7 @@ class Download(NamedTuple):
     name: str
     span: range
     target: Path
+    is_of_update: bool = False
 
 
 Opener = Callable[[int], Location]
@@ -117,7 +118,8 @@ class Fetcher:
         self._openers = openers
         self._locations: dict[tuple[int, int], Location] = {}
         self._parts: dict[int, CheckpointPart] = {}
-        self._replaced: dict[int, Location] = {}
+        self._updates: dict[int, Location] = {}
+        """The update of slot N is read as if it were the part of the slot `~N`, which is negative."""
         self._written: set[tuple[Path, int]] = set()
 
     def read_parts(self) -> dict[int, CheckpointPart]:
@@ -133,16 +135,18 @@ class Fetcher:
             self._parts[slot] = self._try_locations(slot, lambda location: location.part)
         return self._parts[slot]
 
-    def replace_part(self, slot: int, location: Location) -> None:
-        """Read a slot's files only from this location."""
-        self._parts[slot] = location.part
-        self._replaced[slot] = location
+    def add_update(self, slot: int, location: Location) -> None:
+        """Name the place of the downloads with `is_of_update`. A peer may still serve the files of the checkpoint."""
+        self._parts[~slot] = location.part
+        self._updates[~slot] = location
 
     def download(self, downloads: Iterable[Download]) -> None:
         """Write the blocks that contain the wanted bytes. No block is written to a target twice; see `forget`."""
         tasks: list[tuple[int, dict[Block, Path]]] = []
         task_bytes = 0
-        for slot, name, wanted, target in sorted(downloads, key=lambda download: download[:2]):
+        for slot, name, wanted, target, is_of_update in sorted(downloads, key=lambda item: (item[4], *item[:2])):
+            if is_of_update:
+                slot = ~slot
             whole = range(self.read_part(slot).files[name].version.size_bytes)
             for start in whole[wanted.start - wanted.start % BLOCK_BYTES : wanted.stop : BLOCK_BYTES]:
                 if not tasks or tasks[-1][0] != slot or task_bytes >= TASK_BYTES:
@@ -175,8 +179,8 @@ class Fetcher:
             self._written.add((targets[block], block.span.start))
 
     def _try_locations(self, slot: int, action: Callable[[Location], Result]) -> Result:
-        if slot in self._replaced:
-            return action(self._replaced[slot])
+        if slot in self._updates:
+            return action(self._updates[slot])
         delay: Exception | None = None
         damage: Exception | None = None
         for number, opener in enumerate(self._openers):

@@ -48,6 +48,8 @@ class ShardRecord(msgspec.Struct, frozen=True, kw_only=True):
     variant: int | msgspec.UnsetType = msgspec.UNSET
     """For an index of files, its checksum, which the upload fills in. Two uploads of the same files make different
     chunks and therefore different indexes, and neither may overwrite the other."""
+    kept: tuple[CheckpointId, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The checkpoints whose saves the script's framework still has in its directory."""
 
     @property
     def object_name(self) -> str:

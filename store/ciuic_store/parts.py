@@ -1,8 +1,11 @@
-"""A pod's part of a script's checkpoint, which is an index of files.
+"""A pod's part of one version of a script's directories, which is an index of files.
 
-The index takes the place of a rank's shard in the manifest. The contents are elsewhere: in a pod they are ordinary
-files (`LocalPart`), and in the store they are in chunks, which later checkpoints share (`chunks.py`). `locations.py`
-reads both.
+In a checkpoint, the index takes the place of a rank's shard in the manifest. An *update* is a later version of the same
+part, with the same token. A pod stores updates while the script runs, and a final one when its last process has ended.
+Each index lists all files of its version, so a missing name means that the file was deleted.
+
+The contents are elsewhere: in a pod they are ordinary files (`LocalPart`), and in the store they are in chunks, which
+all versions share (`chunks.py`). `locations.py` reads both.
 """
 
 import bisect
@@ -30,6 +33,8 @@ MAX_LINK_STEPS = 256
 """A link is resolved through at most this many names, which also ends cycles."""
 SAMPLE_BYTES = 4096
 NO_STEP = -1
+NO_CHECKPOINT = "none"
+"""The token of an update that precedes the first checkpoint."""
 
 
 class FileChangedError(Exception):
@@ -152,12 +157,14 @@ class SaveRecord(NamedTuple):
     checkpoint: CheckpointId
     modified_ns: int
     """The time of its last file. A file that changes later is no longer a part of it."""
+    is_stored_while_kept: bool = False
+    """Whether retention must spare its checkpoint for as long as the framework keeps the save."""
 
 
 class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The files that one pod contributes to a checkpoint.
 
-    Paths are relative to `root`. Those in the directories of earlier stages are absolute.
+    Paths are relative to `root`. Those in the directories of earlier stages or elsewhere in `workspace` are absolute.
     """
 
     checkpoint: CheckpointId
@@ -203,6 +210,18 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The signature of each directory that the spec or the script has named. A restore trusts no other."""
     signed_links: dict[str, str] = {}
     """The signature of each link's name and target, by name."""
+    workspace: str = ""
+    """The pod's own working directory, if it is mirrored too. It is also `root` if there is no checkpoint directory."""
+    replaced_inputs: dict[str, str] = {}
+    """For each uploaded file that the script has changed, the digest of the upload, by absolute path."""
+    unused: tuple[str, ...] = ()
+    """The directories that must be empty again if the script starts without a save."""
+    is_final: bool = False
+    """Whether this is the update that was stored after the last process of its attempt had ended."""
+
+    def get_path(self, name: str) -> str:
+        """Return the absolute path that a file had in the pod that stored it."""
+        return name if name.startswith("/") else f"{self.root}/{name}"
 
     def list_offsets(self, index_bytes: int) -> list[int]:
         """Return where each file begins, and the last one ends, in the stream that a pod serves to its peers."""
@@ -217,6 +236,9 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
                 sizes[chunk] = max(sizes.get(chunk, 0), offset + size_bytes)
         return sizes
 
+    def _list_kept_checkpoints(self) -> tuple[CheckpointId, ...]:
+        return tuple(sorted({save.checkpoint for save in self.saves.values() if save.is_stored_while_kept}))
+
     def build_shard(self, slot: int) -> ShardObject:
         index = memoryview(msgspec.json.encode(self))
         record = ShardRecord(
@@ -229,6 +251,7 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
             chunks=self.list_chunks(),
             is_automatic=self.is_automatic,
             required_ranks=self.world_size if self.is_rank_local else None,
+            kept=self._list_kept_checkpoints() or msgspec.UNSET,
         )
         return ShardObject(record, MemoryReader(index))
 

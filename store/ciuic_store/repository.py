@@ -13,6 +13,7 @@ steps/<step>.a<attempt>.<uid>/batch-%05d      the digests of a pod's next batche
 manifests/<step>.a<attempt>.<uid>.json        commits the checkpoint; written after all shard records
 chunks/<slot>/<step>.a<attempt>.<uid>.<id>    contents of files; written before the first index that refers to them
 mirror/<attempt>.<uid>/<slot>.json            the index of a pod's files since the last checkpoint; it is overwritten
+mirror/<attempt>.<uid>/<slot>.final.json      the same, after the last process of the attempt had ended
 outputs/a<attempt>.<uid>/                     the results of a script, as plain objects
 export/                                       the built-in trainer's model, unless `training.export.path` is set
 diagnostics/a<attempt>/                       what the pods collected about a stall or a failure
@@ -482,22 +483,36 @@ class CheckpointRepository:
         return ()
 
     def put_update(self, attempt: int, slot: int, part: CheckpointPart) -> None:
-        """Store a pod's index of what its directory holds since its last checkpoint."""
-        self._store.put(self._key("mirror", self._name(attempt), f"{slot}.json"), msgspec.json.encode(part))
+        """Store a pod's index of what its directories hold since its last checkpoint.
 
-    def open_update(self, slot: int, run_start: int, is_needed: Callable[[], bool]) -> Location | None:
-        """Return the slot's newest update in this run, or None if there is no intact one."""
+        The final one does not replace the one before it.
+        """
+        name = f"{slot}.final.json" if part.is_final else f"{slot}.json"
+        self._store.put(self._key("mirror", self._name(attempt), name), msgspec.json.encode(part))
+
+    def open_update(self, slot: int, token: str, run_start: int, is_needed: Callable[[], bool]) -> Location | None:
+        """Return the slot's newest intact update of the checkpoint with this token, or None if there is none.
+
+        The search ends at the first attempt that has an update of another checkpoint.
+        """
         matches = self._filter_by_owner(self._store.list_directories(self._key("mirror/")))
         for match in sorted(matches, key=lambda match: int(match["attempt"]), reverse=True):
             if int(match["attempt"]) < run_start:
                 break
-            with suppress(ObjectNotFoundError, DamagedCheckpointError):
-                part = decode_part(self._store.get(self._key("mirror", match[0], f"{slot}.json"))[0])
-                if self.find_missing_chunk(part.list_chunks()):
-                    return None
-                manifest = Manifest(checkpoint=part.checkpoint, world_size=0, compatibility_key="", shards=())
-                return Location(ShardReader(self._store, manifest, str, is_needed, chunk_key=self._chunk_key), 0, part)
+            has_update = False
+            for name in (f"{slot}.final.json", f"{slot}.json"):
+                with suppress(ObjectNotFoundError, DamagedCheckpointError):
+                    part = decode_part(self._store.get(self._key("mirror", match[0], name))[0])
+                    has_update = True
+                    if part.token == token and not self.find_missing_chunk(part.list_chunks()):
+                        return self._open_index(part, is_needed)
+            if has_update:
+                break
         return None
+
+    def _open_index(self, part: CheckpointPart, is_needed: Callable[[], bool]) -> Location:
+        manifest = Manifest(checkpoint=part.checkpoint, world_size=0, compatibility_key="", shards=())
+        return Location(ShardReader(self._store, manifest, str, is_needed, chunk_key=self._chunk_key), 0, part)
 
     def record_lineage(self, attempt: int, lineage: Sequence[Attempt]) -> None:
         """Write the missing records of an attempt and its ancestors.
@@ -635,7 +650,8 @@ class CheckpointRepository:
         except DamagedCheckpointError:
             return Traits(is_damaged=True)
         size_bytes = sum(shard.size_bytes for shard in manifest.shards)
-        return Traits(size_bytes, manifest.chunks, manifest.is_automatic, manifest.shards[0].best)
+        first = manifest.shards[0]
+        return Traits(size_bytes, manifest.chunks, manifest.is_automatic, first.best, kept=first.kept or ())
 
     def delete_checkpoints(
         self, causes: Mapping[CheckpointId, Cause], may_delete: Callable[[], bool]

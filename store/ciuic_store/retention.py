@@ -3,11 +3,12 @@
 See docs/design/tenants-and-upgrades.md. In all functions, `tip` is the attempt whose lineage is current and `attempts`
 are the known links of that lineage.
 
-A committed checkpoint is retained for one of these reasons. Only the first three let the store grow with time.
+A committed checkpoint is retained for one of these reasons. Only the first four let the store grow with time.
 
 - It is pinned.
 - It belongs to an earlier run, after which a new one has started under the same name.
 - It is the first at or after a multiple of `keep.everySteps`.
+- The user has not set `keep`, and the script's framework still has its save in the directory.
 - It is among the newest `keep.last` readable ones on the lineage, or has the lowest evaluation loss.
 - An attempt has restored it, and fewer than `keep.last` checkpoints have been committed on the lineage since.
 - It is on an abandoned branch, and is recent or no later attempt has committed a checkpoint.
@@ -45,6 +46,8 @@ class Traits(NamedTuple):
     is_automatic: bool = False
     best: CheckpointId | None = None
     is_damaged: bool = False
+    kept: Sequence[CheckpointId] = ()
+    """See `ShardRecord.kept`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,6 +95,9 @@ def select_deletions(run: Inventory, keep: RetentionPolicy) -> dict[CheckpointId
     causes = dict.fromkeys(_find_incomplete(run, oldest_recent), Cause.INCOMPLETE)
     causes |= dict.fromkeys(sorted(expired), Cause.EXPIRED) | dict.fromkeys(abandoned, Cause.ABANDONED)
     unneeded = causes.keys() - run.protected - _find_restored(intact, attempts, keep)
+    own_saves = [checkpoint for checkpoint in intact if checkpoint not in automatic_saves]
+    if own_saves and keep.follows_script:
+        unneeded -= set(run.committed[own_saves[0]].kept)
     return {checkpoint: cause for checkpoint, cause in causes.items() if checkpoint in unneeded}
 
 

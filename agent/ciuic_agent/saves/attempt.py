@@ -197,6 +197,8 @@ class Attempt:
             saved_steps=resume.saved_steps if resume else {},
             remote_files=tuple(self.ranges.files) if self.ranges else (),
             automatic_directory=loaded.root if loaded and loaded.part.is_automatic else None,
+            workspace=config.working_directory or "",
+            persistent_paths=config.persistent_paths,
             pending_directories=own.list_checkpoint_paths() if own and self.preparation.deferred else (),
         )
 

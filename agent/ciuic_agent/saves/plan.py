@@ -37,13 +37,11 @@ from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.locations import Download, Fetcher, Location, Opener
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
-from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, SaveKind, SaveRecord, apply_version
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileEntry, FileRole, SaveKind, SaveRecord, apply_version
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.volume_watch import watch_volume
 
 MIN_LINK_BYTES = 2**20
-NO_CHECKPOINT = "none"
-"""The token of an update of the mirror that precedes the first checkpoint."""
 
 
 class RestoredFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,6 +55,8 @@ class RestoredFile(msgspec.Struct, frozen=True, kw_only=True):
     """An intact copy in this pod."""
     is_remote: bool = False
     """Whether the file is downloaded only when a rank asks for it."""
+    is_of_update: bool = False
+    """Whether only an update of the checkpoint has this version."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -178,12 +178,15 @@ def build_plan(
     *,
     members: Sequence[int] = (),
     root: str | None = None,
+    updates: Mapping[int, CheckpointPart] = {},
 ) -> RestorePlan:
     """Plan a restore for the pods that share a volume, or for one slot.
 
     Of several files with one name, their own is used. Without `root`, the files return to the script's directory. After
     a change of the topology, every pod needs all files, and slot 0 carries them into later checkpoints.
     """
+    saved_parts = parts
+    parts = {**parts, **updates}
     first = parts[min(parts)]
     volume = {slot, *members}
     has_same_topology = (first.nodes, first.world_size) == (config.nodes, config.nodes * config.ranks_per_node)
@@ -202,7 +205,11 @@ def build_plan(
             is_remote = is_foreign and _can_fetch_later(config, first, name)
             path = str(Path(root, name))
             if path not in files or (first.prefers_newest and entry.step > files[path].entry.step):
-                files[path] = RestoredFile(entry=entry, slot=writer, name=name, is_own=is_own, is_remote=is_remote)
+                saved = saved_parts[writer].files.get(name) if writer in saved_parts else None
+                is_of_update = saved is None or saved.version != entry.version
+                files[path] = RestoredFile(
+                    entry=entry, slot=writer, name=name, is_own=is_own, is_remote=is_remote, is_of_update=is_of_update
+                )
 
     stages = _relocate_stages(first, own_part, root)
     name = first.name and str(Path(root, first.name))
@@ -280,7 +287,9 @@ def create_files(files: Mapping[Path, RestoredFile], fetcher: Fetcher, *, may_li
             copies[target] = file.copy
         else:
             target.open("ab").close()
-            downloads.append(Download(file.slot, file.name, range(file.entry.version.size_bytes), target))
+            downloads.append(
+                Download(file.slot, file.name, range(file.entry.version.size_bytes), target, file.is_of_update)
+            )
 
     def copy(target: Path) -> None:
         with watch_volume(target):

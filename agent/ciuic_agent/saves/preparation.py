@@ -34,7 +34,7 @@ from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
 from ciuic_agent.saves import rules
 from ciuic_agent.saves.confinement import PathSigner, confine_plan
 from ciuic_agent.saves.disk import Disk
-from ciuic_agent.saves.plan import NO_CHECKPOINT, RestorePlan, build_plan, open_stored, place_files
+from ciuic_agent.saves.plan import RestorePlan, build_plan, open_stored, place_files
 from ciuic_agent.saves.restore import Outcome, Preparer, describe_leftovers
 from ciuic_agent.saves.staging import StagingArea
 from ciuic_api.wire.agent_config import AgentConfig
@@ -44,7 +44,7 @@ from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreUnre
 from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher, Location
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import CheckpointPart
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.tiers import list_missing
 from ciuic_store.volume_watch import watch_volume
@@ -254,13 +254,16 @@ class Preparation:
         directive = self.directive
         if self._repository is None or not self.disk.root or directive.attempt <= max(1, directive.run_start):
             return plan
-        update = self._repository.open_update(directive.slot, directive.run_start, self._is_needed)
+        token = plan.part.token if plan else NO_CHECKPOINT
+        update = self._repository.open_update(directive.slot, token, directive.run_start, self._is_needed)
         if update is None or not self._continues(update, plan):
             return plan
         fetcher = plan.fetcher if plan else Fetcher()
-        fetcher.replace_part(directive.slot, update)
-        parts = {**(plan.parts if plan else {}), directive.slot: update.part}
-        plan = self.confine(build_plan(self._config, fetcher, parts, directive.slot))
+        fetcher.add_update(directive.slot, update)
+        updates = {directive.slot: update.part}
+        plan = self.confine(
+            build_plan(self._config, fetcher, plan.parts if plan else {}, directive.slot, updates=updates)
+        )
         self._watch(plan)
         return plan
 

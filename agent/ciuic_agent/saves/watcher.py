@@ -22,7 +22,7 @@ from ciuic_agent.saves.confinement import PathSigner
 from ciuic_agent.saves.coordinator import Assignment, Orders, Proposal
 from ciuic_agent.saves.disk import Disk
 from ciuic_agent.saves.patterns import Declarations, find_container, is_within_any
-from ciuic_agent.saves.plan import NO_CHECKPOINT, RestorePlan
+from ciuic_agent.saves.plan import RestorePlan
 from ciuic_agent.saves.processes import Activity, ProcessObserver
 from ciuic_agent.saves.restore import remove_empty_directories
 from ciuic_agent.saves.resume import list_batches
@@ -32,7 +32,7 @@ from ciuic_agent.saves.tracker import Scan, Tracker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
-from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, FileVersion, SaveKind, SaveRecord
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileEntry, FileRole, FileVersion, SaveKind, SaveRecord
 
 logger = logging.getLogger(__name__)
 

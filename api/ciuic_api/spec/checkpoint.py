@@ -64,7 +64,8 @@ class AutomaticSaves(Schema):
 
 
 class RetentionPolicy(Schema):
-    """The retention policy for checkpoints in the store."""
+    """The retention policy for checkpoints in the store. Without it, the store keeps the last 3, and every save that a
+    `command` keeps in a directory that is lost with its pod."""
 
     last: Annotated[int, bounded(2, 1000)] = 3
     """The number of most recent checkpoints to keep in the store. Of the checkpoints saved right after an evaluation,
@@ -165,7 +166,7 @@ class Checkpoint(Schema):
     transfer_concurrency: Annotated[int, bounded(1, 512)] = TRANSFER_CONCURRENCY
     """The maximum number of 8 MiB parts that each pod transfers at the same time. A pod with little free memory uses
     fewer."""
-    keep: RetentionPolicy = RetentionPolicy()
+    keep: RetentionPolicy | None = None
 
     @property
     def automatic_save_mode(self) -> AutomaticSaveMode:

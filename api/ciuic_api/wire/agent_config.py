@@ -143,6 +143,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     volume_limits: dict[str, int] = {}
     """The size in bytes above which the kubelet evicts the pod, for each mount point on the node's disk except
     DISK_PATH."""
+    persistent_paths: tuple[str, ...] = ()
+    """The mount points of the volumes that outlive the pod."""
     private_shm_directory: str | None = None
     """The path of /dev/shm if it is the operator's volume and no sidecar mounts it. Only then does a restart clean
     it."""

@@ -867,6 +867,8 @@ class RetentionPolicy(Message, frozen=True, kw_only=True):
 
     last: int = 3
     every_steps: int = 0
+    follows_script: bool = True
+    """Whether the store also keeps the saves that a script's framework keeps. It does unless `keep` is set."""
     pins: PinOrders = PinOrders()
 
 

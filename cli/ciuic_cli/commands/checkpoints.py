@@ -312,7 +312,8 @@ def prune_run(
         )
     if keep_every_steps is None:
         keep_every_steps = policy.every_steps
-    keep = RetentionPolicy(last=keep_last or policy.last, every_steps=keep_every_steps)
+    follows_script = job is not None and keep_last is None and not job["spec"].get("checkpoint", {}).get("keep")
+    keep = RetentionPolicy(last=keep_last or policy.last, every_steps=keep_every_steps, follows_script=follows_script)
     verb = "Deleted" if delete else "Would delete"
     count = 0
     with open_repository(cluster, location) as repository:

@@ -43,6 +43,8 @@ AGENT_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_agent")
 COPY_TARGET = "/target"
 INHERITED_RESOURCES = ("cpu", "memory", "ephemeral-storage")
 SHM_VOLUME = "shm"
+POD_VOLUME_SOURCES = ("configMap", "downwardAPI", "emptyDir", "ephemeral", "image", "projected", "secret")
+"""A volume with one of these sources, or with none, ends with its pod."""
 SHM_PATH = "/dev/shm"
 DISK_VOLUME = "ciuic-disk"
 """This volume has no size limit and adds nothing to the pod's requests, because the size of a save is known only once
@@ -126,6 +128,7 @@ def build_agent_config(
         memory_limit_bytes=sizing.read_limit_bytes(pod_spec, "memory"),
         disk_limit_bytes=sizing.read_limit_bytes(trainer, "ephemeral-storage"),
         volume_limits=_find_volume_limits(pod_spec, trainer),
+        persistent_paths=tuple(_list_persistent_mounts(pod_spec, trainer)),
         private_shm_directory=SHM_PATH if _has_private_shm(pod_spec, trainer) else None,
         interface=spec.network.interface,
         prefork=spec.hook.prefork is Prefork.AUTO and spec.vendor.forkable and spec.launch_mode is not LaunchMode.RAY,
@@ -250,6 +253,15 @@ def _list_disk_mounts(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> Iter
             case {"name": name, "emptyDir": dict(source)}, {"name": mounted, "mountPath": str(path)}:
                 if name == mounted != DISK_VOLUME and not source.get("medium"):
                     yield path, sizing.parse_bytes(source.get("sizeLimit", 0))
+
+
+def _list_persistent_mounts(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> Iterator[str]:
+    """Yield the mount points of the volumes that outlive the pod."""
+    for volume, mount in itertools.product(pod_spec["volumes"], trainer["volumeMounts"]):
+        match volume, mount:
+            case {"name": name}, {"name": mounted, "mountPath": str(path)}:
+                if name == mounted and volume.keys().isdisjoint(POD_VOLUME_SOURCES) and len(volume) > 1:
+                    yield path.rstrip("/")
 
 
 def _has_private_shm(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> bool:

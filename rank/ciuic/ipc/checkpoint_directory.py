@@ -196,6 +196,10 @@ class Briefing:
     digests: tuple[Digest, ...] = ()
     pending_directories: tuple[str, ...] = ()
     """The script's own checkpoints whose large files arrive in the background."""
+    workspace: str = ""
+    """The working directory, if it is mirrored. A save in it is protected even without a checkpoint directory."""
+    persistent_paths: tuple[str, ...] = ()
+    """See `AgentConfig.persistent_paths`."""
 
 
 def find_loaded_steps(loaded: Iterable[str], saved_steps: Mapping[str, int]) -> list[int]:

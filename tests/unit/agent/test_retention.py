@@ -237,7 +237,7 @@ def test_what_attempts_store_besides_checkpoints_is_bounded(tmp_path: Path, monk
     assert len(set(counts[-5:])) == 1, counts
     assert list_steps(path) == [10, 11] and result.exists() and profile.exists()
     assert (
-        run.open_update(0, 0, lambda: True)
+        run.open_update(0, describe_part("/output", newest, files={}).token, 0, lambda: True)
         and (path / "outputs/a11.mine/model").exists()
         and run.read_owner() == owner(11)
     )

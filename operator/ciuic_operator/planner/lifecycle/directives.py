@@ -309,7 +309,9 @@ def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
     if settings is not None:
         pins = order_pins(status, is_resume_judged=job.capabilities.has_checkpoint_directory)
         pins = replace(pins, finite_step=find_step_to_pin(world))
-        keep = RetentionPolicy(last=settings.keep.last, every_steps=settings.keep.every_steps, pins=pins)
+        keep = RetentionPolicy(pins=pins)
+        if settings.keep is not None:
+            keep = replace(keep, last=settings.keep.last, every_steps=settings.keep.every_steps, follows_script=False)
         directive = replace(directive, keep=keep)
     if job.capabilities.has_checkpoint_directory:
         # Stored checkpoints are signed with the namespace's key, so this formula must never change.
