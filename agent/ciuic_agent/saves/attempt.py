@@ -14,6 +14,7 @@ from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, STATE_PREFIX, Briefing
 from ciuic.protocol.variables import RESUME_ENV, build_resume_variables, needs_declared_save
 from ciuic_agent.checkpoints.source import Ending, SourceOutputs
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
+from ciuic_agent.ranks.unprotected_saves import UnprotectedSaves
 from ciuic_agent.saves.coordinator import Assignment, Coordinator, Orders, Proposal, WatcherEndpoint
 from ciuic_agent.saves.disk import move_file
 from ciuic_agent.saves.plan import RangeServer
@@ -132,6 +133,7 @@ class Attempt:
         self._exited_at = self._answered_at = math.inf
         self._is_abandoned = self._is_deferring = False
         self._problem = ""
+        self._unprotected_saves = UnprotectedSaves()
         self.update: CheckpointPart | None = None
         """The update of the mirror that waits for its upload."""
         self.update_at = time.monotonic() + UPDATE_SECONDS
@@ -409,6 +411,13 @@ class Attempt:
             step_is_known=part is None or part.script_step is not None,
             stage=stage_number,
             stage_offset=stage_offset,
+            unprotected_save=self._unprotected_saves.find_abandoned(
+                processes.observations,
+                watcher.activity.steps,
+                time.monotonic(),
+                has_ended=watcher.ending is not None,
+                has_succeeded=watcher.ending is Ending.SUCCEEDED,
+            ),
         )
 
     def _list_findings(self, newest: ScriptCheckpoint | None) -> list[Finding]:

@@ -488,6 +488,8 @@ class InternalState(Schema):
     save_request: SaveRequest | None = None
     discovered_directory: str | None = None
     """The first checkpoint directory that the script has named."""
+    unprotected_save: str | None = None
+    """The first save that the script has left where it is lost with its pod."""
     counts_saves: bool | None = None
     """If true, checkpoints are numbered 1, 2, 3 instead of by step, because the script shows no step."""
     wait_series_since: str | None = None

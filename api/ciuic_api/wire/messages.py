@@ -480,6 +480,8 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """The position of the running training stage, from 1, or 0 if no stage is known."""
     stage_offset: Int64 = 0
     """The job's step at which that stage began. The framework's own step is lower by this number."""
+    unprotected_save: Sentence = ""
+    """The path of a save that the script has left on the pod's own disk, outside all directories that are stored."""
     has_no_outputs: bool = False
     """Whether the script has finished and has left no file in its output directories."""
 

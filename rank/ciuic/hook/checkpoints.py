@@ -40,7 +40,16 @@ from typing import Any, Union
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir, read_instruction
-from ciuic.ipc.checkpoint_directory import Briefing, Digest, LoadError, Observations, Save, Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import (
+    Briefing,
+    Digest,
+    LoadError,
+    Observations,
+    Save,
+    Scope,
+    TrainingStage,
+    UnprotectedSave,
+)
 from ciuic.protocol.records import AutomaticResume, Finding
 
 from . import batch_digest, errors, exits, training_stages
@@ -58,6 +67,8 @@ SAVE_TIMEOUT_SECONDS = 10.0
 FETCH_TIMEOUT_SECONDS = 6 * 3600.0
 MAX_ENTRIES = 64
 MAX_WRITTEN = 256
+MAX_UNPROTECTED_SAVES = 16
+WEIGHTS_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth")
 MAX_ERROR_CHARACTERS = 4096
 _LOAD_MARK = "_ciuic_is_load_error"
 """This attribute marks an exception of the script's own load. A reference to it would keep its frames' tensors
@@ -84,6 +95,8 @@ class CheckpointEvents:
         self._failed_saves: list[str] = []
         self._begun: dict[str, Save] = {}
         """The open saves of the training state, by path."""
+        self._unprotected: set[str] = set()
+        """The open saves of a model outside all protected directories."""
         self._digest: Digest | None = None
         """The restored digest with which `state` compares."""
         self._training_thread: int | None = None
@@ -490,6 +503,8 @@ class CheckpointEvents:
         if not self._is_enabled:
             return
         path = _resolve(path)
+        if self._is_unprotected(path) and (names_directory or self.state.is_model(content)):
+            self._unprotected.add(path)
         is_other_role = self.is_follower and Fact.REPORTING_STAGE.read(get_attempt_dir())
         is_other_file = not names_directory and self._is_reporting_stage
         if is_other_role or is_other_file:
@@ -497,12 +512,11 @@ class CheckpointEvents:
             return
         self._mark_replaced_stages(path)
         is_background = self._training_thread not in (None, threading.get_ident()) and not names_directory
+        if names_directory and not _is_below(path, self._list_checkpoint_directories()):
+            self._name_directory(_choose_directory(Path(path)))
         if not self._is_watched(path):
-            if names_directory:
-                self._name_directory(_choose_directory(Path(path)))
-            if not self._is_watched(path):
-                return
-        elif not self._observations.open_saves and self._has_previous_save_ended() and not is_background:
+            return
+        if not self._observations.open_saves and self._has_previous_save_ended() and not is_background:
             self._wait_until_save_is_secured()
         pending_files.wait_for_own_save()  # This save may have to carry it, as the best one.
         self.read_state(content)
@@ -556,7 +570,7 @@ class CheckpointEvents:
         that belongs to a save before that save finishes.
 
         Args:
-            *paths: Files or directories. Those outside the job's checkpoint directories are ignored.
+            *paths: Files or directories. Those outside the directories that the job stores are ignored.
         """
         # A path may itself be a link, so only its directory is resolved.
         absolute = (str(path.absolute().parent.resolve() / path.name) for path in map(Path, paths))
@@ -578,7 +592,10 @@ class CheckpointEvents:
         before = self._list_times(directory) or {}
         yield
         after = self._list_times(directory) or {}
-        self.report_written(*(path for path, modified_ns in after.items() if before.get(path) != modified_ns))
+        changed = [path for path, modified_ns in after.items() if before.get(path) != modified_ns]
+        self.report_written(*changed)
+        if weights := [path for path in changed if path.endswith(WEIGHTS_SUFFIXES)]:
+            self._report_if_unprotected(min(weights))
 
     def report_exports(self, owner: object, method: str, position: int, argument: str) -> None:
         """Wrap a method with `writing`. The argument with this name, or position after `self`, is the directory."""
@@ -595,7 +612,7 @@ class CheckpointEvents:
         if not self._is_enabled or not isinstance(directory, (str, os.PathLike)):
             return {}
         with suppress(OSError):
-            if self._is_watched(_resolve(directory)):
+            if self._is_watched(_resolve(directory)) or self._is_unprotected(_resolve(directory)):
                 entries = os.scandir(str(Path(directory)))
                 return {entry.path: entry.stat().st_mtime_ns for entry in entries if entry.is_file()}
         return {}
@@ -606,7 +623,7 @@ class CheckpointEvents:
         known = self._observations.directories
         if os.environ.get(records.DIRECTORY_ENV) or self.stage_directory:
             return
-        if not self._is_watched(directory) and len(known) < MAX_ENTRIES:
+        if not _is_below(directory, self._list_checkpoint_directories()) and len(known) < MAX_ENTRIES:
             self._update(directories=(*known, directory))
             self._wait_for_agent(STAGE_TIMEOUT_SECONDS)
 
@@ -618,11 +635,41 @@ class CheckpointEvents:
         save = self._observations.save
         return save is not None and (save.scope is not Scope.FILES or self._job_step != self._step_at_last_save)
 
-    def _is_watched(self, path: str) -> bool:
-        """Return whether a resolved path is in one of the job's checkpoint directories."""
+    def _list_checkpoint_directories(self) -> list[str]:
         stage_directories = (stage.directory for stage in self._observations.stages)
         directories = (os.environ.get(records.DIRECTORY_ENV), *stage_directories, *self._observations.directories)
-        return any(directory and Path(path).is_relative_to(Path(directory).resolve()) for directory in directories)
+        return [_resolve(directory) for directory in directories if directory]
+
+    def _list_watched_directories(self) -> list[str]:
+        workspace = self._briefing.workspace
+        return self._list_checkpoint_directories() + ([_resolve(workspace)] if workspace else [])
+
+    def _list_protected_directories(self) -> list[str]:
+        return [*self._list_watched_directories(), *map(_resolve, self._briefing.persistent_paths)]
+
+    def _is_watched(self, path: str) -> bool:
+        """Return whether a resolved path is in a checkpoint directory or in the mirrored working directory."""
+        return _is_below(path, self._list_watched_directories())
+
+    def _is_unprotected(self, path: str) -> bool:
+        """Return whether a resolved path is lost with the pod.
+
+        The parts of another save, such as an automatic one, do not count.
+        """
+        is_nested = getattr(self._thread, "is_saving", False)
+        return not is_nested and not _is_below(path, self._list_protected_directories())
+
+    @guarded
+    def _report_if_unprotected(self, path: str) -> None:
+        """Report a finished save that is lost with the pod. The agent warns unless the script then moves it."""
+        path = _resolve(path)
+        if not self._is_unprotected(path):
+            return
+        with suppress(OSError), self._lock:  # Another pod may have written it.
+            stat = Path(path).stat()
+            save = UnprotectedSave(path, stat.st_ino, stat.st_mtime_ns, tuple(self._list_protected_directories()))
+            others = [other for other in self._observations.unprotected_saves if other.path != path]
+            self._update(unprotected_saves=(*others, save)[-MAX_UNPROTECTED_SAVES:])
 
     @guarded
     def finish_save(
@@ -647,6 +694,9 @@ class CheckpointEvents:
                 It must be equal on all ranks. The job warns at once, and never reports such a resume as Verified.
         """
         path = _resolve(path)
+        if path in self._unprotected:
+            self._unprotected.discard(path)
+            self._report_if_unprotected(path)
         needs_exact = self._briefing.automatic_resume is AutomaticResume.EXACT_ONLY and self._is_reporting_stage
         if needs_exact and (defect := defect or self._inexact_setting):
             self.warn(f"{defect[0]} {training_stages.IS_NOT_EXACT}", defect[1])
@@ -888,6 +938,10 @@ def _is_other_checkpoint(requested: object, checkpoint: str | None) -> bool:
     if not isinstance(requested, (str, os.PathLike)):
         return False
     return os.access(requested, os.F_OK) and _resolve(requested) != checkpoint
+
+
+def _is_below(path: str, directories: Sequence[str]) -> bool:
+    return any(map(Path(path).is_relative_to, directories))
 
 
 def _resolve(path: PathLike) -> str:

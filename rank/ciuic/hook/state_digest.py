@@ -243,6 +243,12 @@ def _list_tensors(value: object, depth: int = 0) -> Iterator[Any]:
             yield from _list_tensors(item, depth + 1)
 
 
+def _has_named_weights(value: object, depth: int = 0) -> bool:
+    if not isinstance(value, Mapping) or depth > 2:
+        return False
+    return any(str(key).endswith(".weight") or _has_named_weights(item, depth + 1) for key, item in value.items())
+
+
 def _combine(*values: object) -> str:
     return hashlib.sha256(repr(values).encode()).hexdigest()
 
@@ -457,6 +463,15 @@ class StateTracker:
         size = sum(tensor.numel() for optimizer in list(self._runs) for tensor in self._list_weights(optimizer))
         saved_size = sum(math.prod(tensor.shape) for tensor in _list_tensors(content))
         return bool(0 < MIN_SAVED_FRACTION * size <= saved_size)
+
+    def is_model(self, content: object) -> bool:
+        """Return whether an object holds the trained weights, as opposed to a cache of features of the same size."""
+        if not self.is_training_state(content):
+            return False
+        weights = [tensor for optimizer in list(self._runs) for tensor in self._list_weights(optimizer)]
+        saved_shapes = {tuple(tensor.shape) for tensor in _list_tensors(content)}
+        # A sharded optimizer has flat weights, so that only the names of a gathered model show what it is.
+        return all(tuple(tensor.shape) in saved_shapes for tensor in weights) or _has_named_weights(content)
 
     def begin_save(self, content: object = None) -> None:
         """Read the state, unless `content` is known and too small to be a checkpoint."""

@@ -94,6 +94,18 @@ class Save:
 
 
 @dataclass(frozen=True)
+class UnprotectedSave:
+    """A model or a training state that was written where it is lost with the pod, unless the script moves it."""
+
+    path: str
+    inode: int
+    modified_ns: int
+    """With the inode, this identifies the file or directory under another name."""
+    protected: tuple[str, ...] = ()
+    """The directories in which it would be safe."""
+
+
+@dataclass(frozen=True)
 class Digest:
     """The training state of one rank at a save. Only `ciuic.hook.state_digest` interprets the text."""
 
@@ -171,6 +183,8 @@ class Observations:
     first_steps: dict[str, int] = field(default_factory=dict)
     """The step at which the framework began to train, by stage identity. The key is empty without a stage."""
     findings: tuple[Finding, ...] = ()
+    unprotected_saves: tuple[UnprotectedSave, ...] = ()
+    """The latest ones, oldest first."""
 
 
 @dataclass(frozen=True)

@@ -315,5 +315,6 @@ def _adopt_spec(world: World, plan: Plan) -> Plan:
         launch_mode=None,
         preflight=None,
         capacity_wait=None,
+        unprotected_save=None,
     )
     return replace(plan, status=status)

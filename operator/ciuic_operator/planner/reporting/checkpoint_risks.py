@@ -13,7 +13,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, DrainDeadline, JobStatus, State
 from ciuic_api.status.problems import MAX_FINDINGS, NO_OUTPUTS
 from ciuic_api.status.waits import WaitKind
-from ciuic_api.wire.messages import CheckpointUse, Report
+from ciuic_api.wire.messages import CheckpointUse, Finding, Report
 from ciuic_operator.model.plan import KEEP, Detection, EmitEvent, Notice, Plan
 from ciuic_operator.model.status import find_warning, is_overdue, join_sentences, update_last_failure, update_status
 from ciuic_operator.model.world import World
@@ -38,7 +38,7 @@ CLEAR_FRACTION = 0.8
 def check_checkpoint_unused(world: World, status: JobStatus) -> Detection:
     """Report a script that saves nothing that the job could restore. The result is kept while no script is running."""
     if status.state is State.COMPLETE and world.job.spec.code is not None:
-        return None  # Nothing is left to protect, and the files in the working directory are stored as outputs.
+        return None  # Nothing is left to protect, and the working directory is in the store.
     use = _get_checkpoint_use(world, status)
     if use is None:
         return KEEP
@@ -69,21 +69,45 @@ def check_checkpoint_not_detected(world: World, status: JobStatus) -> Detection:
     return Notice(cause, remedy=_describe_remedy(world))
 
 
+def remember_unprotected_save(world: World, status: JobStatus) -> JobStatus:
+    """Record the first save that is lost with its pod, so that its warning outlives the attempt and the job's end."""
+    paths = [use.unprotected_save for use in world.checkpoint_uses if use.unprotected_save]
+    if status.unprotected_save is not None or not paths:
+        return status
+    return update_status(status, unprotected_save=paths[0])
+
+
 def check_findings(world: World, status: JobStatus) -> Detection:
     """Report the settings that weaken the script's checkpoints.
 
     A script that is still starting has not shown them yet.
     """
     uses = world.checkpoint_uses
-    findings = list({finding.cause: finding for use in uses for finding in use.findings}.values())[:MAX_FINDINGS]
+    findings = list({finding.cause: finding for use in uses for finding in use.findings}.values())
+    have_all_trained = len(uses) == world.job.nodes and world.has_attempt_stepped
+    if not findings and not have_all_trained and status.unprotected_save == world.job.status.unprotected_save:
+        return KEEP
+    if status.unprotected_save is not None:
+        findings.insert(0, _describe_unprotected_save(world, status.unprotected_save))
     if not findings:
-        have_all_trained = len(uses) == world.job.nodes and world.has_attempt_stepped
-        return None if have_all_trained else KEEP
+        return None
+    findings = findings[:MAX_FINDINGS]
     return Notice(
         join_sentences(*(finding.cause for finding in findings)),
         remedy=join_sentences(*(finding.remedy for finding in findings)) or None,
         findings=tuple(f"{zlib.crc32(finding.cause.encode()):08x}" for finding in findings),
     )
+
+
+def _describe_unprotected_save(world: World, path: str) -> Finding:
+    checkpoint = world.job.spec.checkpoint
+    if world.job.spec.code is not None:
+        remedy = f"Save below the working directory, {WORKSPACE_PATH}, or on a mounted volume."
+    elif checkpoint is not None and checkpoint.directory is not None:
+        remedy = f"Save below {checkpoint.directory}, or on a mounted volume."
+    else:
+        remedy = "Set checkpoint.directory to the directory in which the script saves, or save on a mounted volume."
+    return Finding(f"The script has saved {path}, which the job does not store. It is lost with the pod.", remedy)
 
 
 def check_automatic_saves(world: World, status: JobStatus) -> Notice | None:
@@ -145,14 +169,18 @@ def _trains_unprotected(world: World, leader: Report) -> bool:
     A framework is detected before step 1.
     """
     checkpoint = world.job.spec.checkpoint
-    return checkpoint is not None and checkpoint.directory is None and any(rank.step > 0 for rank in leader.ranks)
+    has_no_directory = checkpoint is not None and checkpoint.directory is None and world.job.spec.code is None
+    return has_no_directory and any(rank.step > 0 for rank in leader.ranks)
 
 
 def _describe_remedy(world: World) -> str:
     checkpoint = world.job.spec.checkpoint
     if checkpoint is None or checkpoint.directory is None:
-        setting = "checkpoint.directory" if world.job.spec.code is None else "`run --checkpoint-directory`"
-        return f"Unless the script uses a supported framework, set {setting} to the directory in which it saves."
+        if world.job.spec.code is not None:
+            return f"Make the script save its state below the working directory, {WORKSPACE_PATH}, and load it again."
+        return (
+            "Unless the script uses a supported framework, set checkpoint.directory to the directory in which it saves."
+        )
     remedy = f"Check that the script saves below {checkpoint.directory}"
     if checkpoint.pattern is not None:
         remedy += f", with names that match {checkpoint.pattern}"

@@ -57,6 +57,7 @@ from .checkpoint_risks import (
     check_findings,
     check_grace_period,
     check_outputs,
+    remember_unprotected_save,
 )
 from .transport import check_transport
 
@@ -74,6 +75,8 @@ def update_warnings(world: World, plan: Plan) -> Plan:
     current = tuple(w for w in plan.status.warnings if w.reason in WARNINGS and w.reason != Reason.UNMANAGED)
     status = _remember_script(world, update_status(plan.status, warnings=current))
     is_reconnecting = world.reconnecting
+    if not is_reconnecting:
+        status = remember_unprotected_save(world, status)
     for reason, detect in DETECTORS.items():
         # Right after the operator has started, missing reports are no evidence that a problem has cleared.
         if is_reconnecting and find_warning(status, reason) is not None:

@@ -101,3 +101,13 @@ def test_local_restore_names_the_checkpoint_directory() -> None:
     after = planner.plan(world(script, PODS, reports)).status
     assert "from the checkpoint directory" in after.message
     assert after.last_checkpoint is not None and after.last_checkpoint.tier == "Directory"
+
+
+def test_unprotected_save_alerts_once_and_stays_whatever_else_is_saved() -> None:
+    warned, alerts = observe(status(), 5, "/output", detected=True, unprotected_save="/root/final.pt")
+    assert alerts == ["CheckpointAtRisk"]
+    assert "/root/final.pt" in warned.warnings[0].cause and "/output" in warned.warnings[0].describe()
+    later, alerts = observe(warned, 9, "/output", detected=True)
+    assert (later.warnings, alerts) == (warned.warnings, [])
+    finished, _ = observe(later.model_copy(update={"state": State.COMPLETE}), 9, "/output", detected=True)
+    assert finished.warnings == warned.warnings
