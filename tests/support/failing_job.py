@@ -50,6 +50,8 @@ class FailingJob:
     """How long each attempt runs before it fails."""
     rank: dict[str, Any] = field(default_factory=dict)
     """More fields for the state of each rank."""
+    use: CheckpointUse | None = None
+    """What each pod reports while its ranks run."""
     status: JobStatus = field(default_factory=lambda: builders.status(last_start_time=timestamp(NOW)))
     pods: dict[int, Pod] = field(default_factory=lambda: dict(enumerate(builders.PODS)))
     store: StoreState = StoreState.OK
@@ -153,6 +155,7 @@ class FailingJob:
         state = AgentState.QUIESCED
         if step is not None:
             state = AgentState.RUNNING if code is None else AgentState.EXITED
+            fields.setdefault("checkpoint_use", self.use)
             fields["ranks"] = (RankState(rank=slot, phase=Phase.STEP, step=step, exit_code=code, **self.rank),)
         if not builders.job(**self.spec).has_store:
             fields |= {"run": None, "local_checkpoints": tuple(self.saved)}

@@ -137,7 +137,8 @@ class Attempt:
         self.update: CheckpointPart | None = None
         """The update of the mirror that waits for its upload."""
         self.update_at = time.monotonic() + UPDATE_SECONDS
-        self.use = CheckpointUse(newest=self._describe_newest())
+        excess_steps = watcher.newest.excess_steps if watcher.newest else 0
+        self.use = CheckpointUse(newest=self._describe_newest(), excess_steps=excess_steps)
         self.outputs = SourceOutputs({}, frozenset())
 
     # --- Methods for the event loop ---
@@ -380,7 +381,11 @@ class Attempt:
         needed = SaveKind.DECLARED if needs_declared_save(self._config.resume_args) else SaveKind.OBSERVED
         framework = next((stage.framework for stage in watcher.stages.values() if stage.checkpoint == watcher.name), "")
         return ScriptCheckpoint(
-            path=watcher.name, step=part.script_step, framework=framework, has_resume_args=part.kind >= needed
+            path=watcher.name,
+            step=part.script_step,
+            framework=framework,
+            has_resume_args=part.kind >= needed,
+            is_mirrored=part.kind is SaveKind.MIRRORED,
         )
 
     def _describe_use(self, processes: ProcessObserver) -> CheckpointUse:

@@ -453,6 +453,8 @@ class ScriptCheckpoint(Message, frozen=True, kw_only=True):
     step: Int64 | None = None
     framework: Name = ""
     """The framework whose training loop has saved it, if an adapter can pass it to that loop."""
+    is_mirrored: bool = False
+    """Whether files have merely changed, and no save was declared or observed."""
 
 
 class CheckpointUse(Message, frozen=True, kw_only=True):

@@ -8,9 +8,12 @@ from typing import NamedTuple
 
 from ciuic_api.status.job import Failure, JobStatus, RecoveryAction
 from ciuic_api.status.resume import ResumeOutcome
+from ciuic_api.wire.messages import ScriptCheckpoint
 from ciuic_operator.diagnosis.faults import DISRUPTIONS
 from ciuic_operator.model.status import get_restored_step, update_status
 from ciuic_operator.model.world import World
+
+from .resume import list_evidence
 
 
 class Progress(NamedTuple):
@@ -26,21 +29,43 @@ def measure_progress(world: World, status: JobStatus) -> Progress:
     """Compare what the current attempt has started from and has saved with what was saved before the last failure."""
     # A script's first step also reveals checkpoints that it keeps by itself.
     first_steps = [rank.first_step for rank in world.ranks if rank.first_step is not None]
-    start_step = min(first_steps, default=get_restored_step(status))
-    # A save in the pods counts too, because a store that is full or unreachable commits nothing.
-    known = (status.last_checkpoint, status.last_committed)
-    saved_step = max([start_step, *(save.step for save in known if save and save.attempt == status.attempt)])
-    if excess_steps := max((use.excess_steps for use in world.checkpoint_uses), default=0):
-        saved_step = max(saved_step - excess_steps, min(first_steps, default=0))
+    if _lacks_steps(world, status):  # The numbers of such checkpoints rise even if the script starts over.
+        start_step = saved_step = min(first_steps, default=0)
+    else:
+        start_step = min(first_steps, default=get_restored_step(status))
+        # A save in the pods counts too, because a store that is full or unreachable commits nothing.
+        known = (status.last_checkpoint, status.last_committed)
+        saved_step = max([start_step, *(save.step for save in known if save and save.attempt == status.attempt)])
+        if excess_steps := max((use.excess_steps for use in world.checkpoint_uses), default=0):
+            saved_step = max(saved_step - excess_steps, min(first_steps, default=0))
     target_step = status.saved_step
     if status.ranks_started and _was_set_back(status):
         target_step = min(target_step, start_step)
-    # Without real steps, the numbers rise even if a script starts over, or only saves again what it has loaded.
-    resume = status.resume
-    is_doubted = resume is not None and (resume.outcome is ResumeOutcome.FAILED or resume.remedy is not None)
-    is_inferred = world.counts_steps or bool(status.counts_saves)
-    is_made = saved_step > target_step + bool(status.counts_saves) and not (is_inferred and is_doubted)
+    is_made = saved_step > target_step and not (world.counts_steps and _may_have_started_over(world, status))
     return Progress(is_made, start_step, max(saved_step, target_step))
+
+
+def _list_newest(world: World) -> list[ScriptCheckpoint]:
+    return [use.newest for use in world.checkpoint_uses if use.newest is not None]
+
+
+def _lacks_steps(world: World, status: JobStatus) -> bool:
+    """Return whether the number of the newest checkpoint is no step."""
+    return bool(status.counts_saves) or any(newest.step is None for newest in _list_newest(world))
+
+
+def _may_have_started_over(world: World, status: JobStatus) -> bool:
+    """Return whether nothing shows that a script has resumed. Its counted steps are added to the restored step."""
+    resume = status.resume
+    if resume is None or resume.outcome is ResumeOutcome.VERIFIED:
+        return False
+    if resume.outcome is ResumeOutcome.FAILED or resume.remedy is not None:
+        return True
+    if resume.checkpoint is None:
+        return False
+    if any(newest.is_mirrored for newest in _list_newest(world)):
+        return True  # What it has loaded may be a cache.
+    return not any(pod.was_read or pod.saved_step is not None for pod in list_evidence(world))
 
 
 def _was_set_back(status: JobStatus) -> bool:
@@ -76,9 +101,14 @@ def record_restored_step(status: JobStatus) -> JobStatus:
 
 
 def record_training(world: World, status: JobStatus) -> JobStatus:
-    """Remember that the job has completed a step or a save. The checkpoints of an earlier job do not count."""
+    """Remember that the job has completed a step or a save.
+
+    The checkpoints of an earlier job do not count, and neither do mirrored files, such as the log of a failed start.
+    """
     if status.has_trained:
         return status
     own_attempts = {status.attempt, *(entry.attempt for entry in status.failure_history)}
     has_saved = status.last_checkpoint is not None and status.last_checkpoint.attempt in own_attempts
+    if world.job.capabilities.has_checkpoint_directory:
+        has_saved = has_saved and any(not newest.is_mirrored for newest in _list_newest(world))
     return update_status(status, has_trained=has_saved or world.has_attempt_stepped)

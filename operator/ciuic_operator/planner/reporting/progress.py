@@ -160,6 +160,8 @@ def _update_resume(world: World) -> JobStatus:
     if leader.checkpoint_use.directory:
         status = update_status(status, discovered_directory=leader.checkpoint_use.directory)
     if not leader.checkpoint_use.step_is_known:
+        if world.has_attempt_stepped:  # A file was mirrored before the training began.
+            return update_status(status, counts_saves=True)
         return update_status(status, counts_saves=True, step=None, approximate_step=None)
     newest = status.last_checkpoint
     is_silent = not world.has_attempt_stepped and all(rank.first_step is None for rank in world.ranks)

@@ -13,7 +13,7 @@ from ciuic_api.signatures import SIGNATURES
 from ciuic_api.status.job import MAX_FAILURE_HISTORY
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, CheckpointUse, ResumeEvidence
+from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, CheckpointUse, ResumeEvidence, ScriptCheckpoint
 from ciuic_operator import planner
 from ciuic_operator.model.plan import StopPod
 from ciuic_operator.model.status import find_warning, update_status
@@ -209,7 +209,8 @@ def test_wait_ends_early(change: dict[str, Any]) -> None:
 def test_mistake_ends_only_a_job_that_has_never_trained(error: str, code: int, result: tuple[str, int]) -> None:
     assert FailingJob().crash_until_failed(error, code=code) == result
     assert FailingJob().train(1).crash_until_failed(error, code=code) == (LIMIT, 6)
-    assert FailingJob().train(0, 1).crash_until_failed(error, code=code) == (LIMIT, 6)
+    saved = CheckpointUse(newest=ScriptCheckpoint(path="/out/last.pt"))
+    assert FailingJob(use=saved).train(0, 1).crash_until_failed(error, code=code) == (LIMIT, 6)
 
 
 def test_exit_code_rule_turns_the_early_end_off() -> None:
