@@ -2455,7 +2455,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reference/reasons.md.
                       minItems: 1
-                      maxItems: 57
+                      maxItems: 58
                       x-kubernetes-list-type: atomic
                       items:
                         type: string
@@ -2489,6 +2489,7 @@ spec:
                         - ResumeFailed
                         - ResumeAbandoned
                         - OutputsNotSaved
+                        - ResultsNotPublished
                         - CodeChanged
                         - RunNotContinued
                         - SettingsChanged
@@ -2939,7 +2940,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 51
+                maxItems: 52
                 x-kubernetes-list-type: atomic
                 items:
                   type: object

@@ -49,6 +49,7 @@ from ciuic_agent.container import TERMINATION_LOG, redact_termination_message, r
 from ciuic_agent.health.resource_pressure import ResourceMonitor
 from ciuic_agent.operator_client import OperatorClient
 from ciuic_agent.pod_state import AttemptMarker, PodState
+from ciuic_agent.publication import ResultPublication
 from ciuic_agent.ranks.reporting import StartupState, decode_rank_message
 from ciuic_agent.reporter import Reporter
 from ciuic_agent.threads import Wakeup, keep_running
@@ -84,6 +85,7 @@ class Runtime:
         self._resource_pressure = ResourceMonitor(setup.launcher.memory_dir, self._wakeup.set_threadsafe)
         self._reporter = Reporter(self.pod, self.runner, self._checkpoints, self._resource_pressure)
         self._archiver = archiver
+        self._publication = ResultPublication(setup.config)
 
     async def run(self, request_report: Callable[[], None], early_signals: Sequence[int]) -> int:
         """Run until the supervisor decides to exit, and return the exit code.
@@ -164,6 +166,7 @@ class Runtime:
         if self._archiver is None:
             return report
         if self.pod.directive is not None:
+            report = replace(report, publication=self._publication.observe(self.pod.directive))
             self._archiver.observe(self.pod.directive, report)
         return replace(report, must_record_completion=self._archiver.must_record_completion)
 

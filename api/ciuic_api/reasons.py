@@ -994,6 +994,22 @@ class Reason(enum.StrEnum):
         alert=Alerting.ONCE,
         is_from_agent=True,
     )
+    RESULTS_NOT_PUBLISHED = Entry(
+        "ResultsNotPublished",
+        Severity.WARNING,
+        Text(
+            "The script's files are in the store, but not all of them were copied to results/ as plain files.",
+            "脚本的文件已在存储中，但未能全部以普通文件的形式复制到 results/。",
+        ),
+        effect=Text(
+            "Nothing is lost. Other programs cannot read these files.", "没有数据丢失，但其他程序无法读取这些文件。"
+        ),
+        remedy=Text(
+            "Get the files with `kubectl deepseek download`.", "请用 `kubectl deepseek download` 获取这些文件。"
+        ),
+        command=_ALL_LOGS,
+        alert=Alerting.ONCE,
+    )
     CODE_CHANGED = Entry(
         "CodeChanged",
         Severity.WARNING,

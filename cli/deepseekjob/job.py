@@ -223,17 +223,18 @@ class Job:
         force: bool = False,
         on_progress: results.ProgressCallback = lambda done_bytes, total_bytes: None,
     ) -> results.Download:
-        """Copy the job's outputs, or one of its checkpoints, to this machine.
+        """Copy the job's files, or one of its checkpoints, to this machine.
 
-        This also works after the job was deleted. The outputs are the files that the command has written below its
-        working directory and its checkpoint directory. A running job gives those that it has written so far. The output
-        of the built-in trainer is its exported model. Nothing is written outside the destination.
+        You get the working directory and the checkpoint directory as the command has left them, without unchanged
+        inputs. This also works after a failure or a stop, and after the job was deleted. A running job gives the files
+        that it has written so far, and the built-in trainer its exported model. Nothing is written outside the
+        destination.
 
         Args:
             destination: The directory to write to. The default is the job's name in the current directory.
-            checkpoint: A checkpoint to download instead of the outputs: `latest`, `best`, a step, or a name such as
+            checkpoint: A checkpoint to download instead of the files: `latest`, `best`, a step, or a name such as
                 `1000.a2`.
-            attempt: The attempt whose outputs to download. The default is the last one that has any.
+            attempt: Selects an earlier run with the same name by one of its attempts. The default is the current run.
             include: Paths or patterns that select files, such as `metrics.csv`, `plots` or `*.json`. The default is all
                 files, except those of a running job that are larger than 64 MiB.
             force: If true, replace files that already exist.
@@ -243,7 +244,7 @@ class Job:
             The paths and the total size of the files that were written.
 
         Raises:
-            ClientError: There are no such outputs or no such checkpoint, `include` matches nothing, a file exists and
+            ClientError: There are no such files or no such checkpoint, `include` matches nothing, a file exists and
                 `force` is false, or both `checkpoint` and `attempt` are given.
             OSError: A file cannot be written.
 
@@ -255,7 +256,7 @@ class Job:
         """
         if checkpoint is not None and attempt is not None:
             raise ClientError(
-                "--attempt selects outputs, so it cannot be combined with --checkpoint; remove one of them"
+                "--attempt selects an earlier run, so it cannot be combined with --checkpoint; remove one of them"
             )
         if isinstance(include, str):
             include = [include]
@@ -292,7 +293,7 @@ class Job:
     def delete(self) -> None:
         """Delete the job and its pods, without a final checkpoint.
 
-        To save one, first call `stop` and `wait(check=False)`. This returns at once. The job's checkpoints, outputs and
+        To save one, first call `stop` and `wait(check=False)`. This returns at once. The job's checkpoints, results and
         log stay in the store.
 
         Raises:

@@ -6,18 +6,14 @@ S3 credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 import argparse
 import sys
 from collections.abc import Sequence
-from functools import partial
 
-from msgspec.structs import replace
-
-from ciuic_api.wire.lineage import Attempt
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_store.backends.factory import open_store
-from ciuic_store.backends.transfers import RangeReader
+from ciuic_store.forks import Fork
 from ciuic_store.isolation import restore_stderr
 from ciuic_store.local_files import write_files
 from ciuic_store.locations import Location, list_saved_files
-from ciuic_store.manifest import DamagedCheckpointError, Manifest
+from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.parts import SaveKind
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_options import (
@@ -87,49 +83,15 @@ def _verify_files(reader: ShardReader) -> int:
     return size_bytes
 
 
-def _read_chunk(reader: ShardReader, chunk: str, part: range) -> bytes:
-    """Read from a stored chunk. Its checksums are in the indexes, which a fork copies unchanged."""
-    assert reader.chunk_key is not None
-    return b"".join(reader.download([(reader.chunk_key(chunk), part)]))
-
-
 def fork_run(options: argparse.Namespace) -> None:
-    """Copy one checkpoint and the run's code to an unused run. An interrupted copy can be repeated."""
-    run = open_run(options)
-    with hold_checkpoint(run, options.checkpoint, f"fork to {options.destination}", options.ranks) as manifest:
-        if obstacle := manifest.find_size_obstacle(options.ranks):
-            print(f"Keep the job's size to continue from checkpoint {manifest.checkpoint}: {obstacle}.")
-        _copy_checkpoint(run, manifest, options)
-
-
-def _copy_checkpoint(run: CheckpointRepository, manifest: Manifest, options: argparse.Namespace) -> None:
-    checkpoint = manifest.checkpoint
+    """Copy a checkpoint and the run's code to an unused run. The newest checkpoint comes with all later files."""
     config = locate_url(options, options.destination)
-    target = CheckpointRepository(
-        open_store(config),
-        config.prefix,
-        compatibility_key=manifest.compatibility_key,
-        job_uid=run.find_writer(checkpoint),
-    )
-    lineage = [Attempt(attempt=checkpoint.attempt)]
-    if target.read_owner() or target.list_checkpoints() or target.list_attempts() not in ([], lineage):
-        raise ExportError(f"{options.destination} is already in use; choose another name for the new run")
-    # With this record, a job that starts before the copy is complete fails instead of training from step 0.
-    target.record_lineage(checkpoint.attempt, lineage)
-    run.copy_code(target)  # Pods look for the code that `spec.code` names in their own run.
-    reader = run.open_reader(manifest)
-    run.check_present(manifest)
-    copied = target.find_chunks(manifest.chunks)
-    for chunk, size_bytes in manifest.chunks.items():
-        if copied.get(chunk, -1) < size_bytes:
-            target.put_chunk(chunk, RangeReader(size_bytes, partial(_read_chunk, reader, chunk)))
-    for shard in manifest.shards:
-        record = replace(shard, best=None)
-        target.put_shard(record, RangeReader(shard.size_bytes, partial(reader.read_range, shard.rank)))
-        print(f"Copied shard {shard.rank + 1} of {manifest.world_size}.")
-    if target.commit(checkpoint, lineage, manifest.world_size):
-        raise ExportError(f"{options.destination} does not list all copied shards; run the command again")
-    print(f"Copied checkpoint {checkpoint} to {options.destination}.")
+    store = open_store(config)
+
+    def open_target(compatibility_key: str, job_uid: str) -> CheckpointRepository:
+        return CheckpointRepository(store, config.prefix, compatibility_key=compatibility_key, job_uid=job_uid)
+
+    Fork(open_run(options), options.destination, open_target).copy(options.checkpoint, options.ranks)
 
 
 def export_files(options: argparse.Namespace) -> None:

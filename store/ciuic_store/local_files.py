@@ -92,7 +92,7 @@ def write_files(
 def _select_safe_files(files: Sequence[StoredFile]) -> list[StoredFile]:
     """Leave out, with a warning, misleading names, and the names and links that do not stay below the destination."""
     root = f"/{uuid.uuid4().hex}"  # No link can name this directory, so one that leaves it never returns.
-    named = [file for file in files if is_plain_path(file.name) and not _CONTROLS.search(file.name)]
+    named = [file for file in files if is_safe_name(file.name)]
     tree = FileTree({f"{root}/{file.name}": FileVersion(file.size_bytes, 0, file.link) for file in named})
     safe = []
     for file in files:
@@ -115,6 +115,10 @@ def is_selected(name: str, patterns: Sequence[str]) -> bool:
     """
     paths = [posixpath.normpath(pattern) for pattern in patterns]
     return not paths or any(fnmatchcase(name, path) or fnmatchcase(name, f"{path}/*") for path in paths)
+
+
+def is_safe_name(name: str) -> bool:
+    return is_plain_path(name) and not _CONTROLS.search(name)
 
 
 def is_plain_path(name: str) -> bool:

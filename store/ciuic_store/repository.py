@@ -14,7 +14,7 @@ manifests/<step>.a<attempt>.<uid>.json        commits the checkpoint; written af
 chunks/<slot>/<step>.a<attempt>.<uid>.<id>    contents of files; written before the first index that refers to them
 mirror/<attempt>.<uid>/<slot>.json            the index of a pod's files since the last checkpoint; it is overwritten
 mirror/<attempt>.<uid>/<slot>.final.json      the same, after the last process of the attempt had ended
-outputs/a<attempt>.<uid>/                     the results of a script, as plain objects
+results/                                      the last successful script's files, as plain objects; see `results.py`
 export/                                       the built-in trainer's model, unless `training.export.path` is set
 diagnostics/a<attempt>/                       what the pods collected about a stall or a failure
 logs/                                         the files of experiment trackers
@@ -51,7 +51,7 @@ from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -87,7 +87,6 @@ from ciuic_store.manifest import (
 from ciuic_store.parts import CheckpointPart, decode_part
 from ciuic_store.pins import Pin, PinKind, PinRefusedError, PinSet
 from ciuic_store.retention import (
-    MAX_ATTEMPTS_WITH_OUTPUTS,
     MAX_ATTEMPTS_WITH_RECORDS,
     Cause,
     Inventory,
@@ -107,12 +106,25 @@ MAX_RECORD_DELETIONS = 100
 MAX_UPLOAD_AGE = timedelta(hours=24)
 """An unfinished upload of an earlier attempt is aborted at this age, even if its checkpoint is still of use."""
 
+RESULTS_DIRECTORY = "results"
+RESULTS_LISTING = ".ciuic-results.json"
+
 _NAME = re.compile(r"(?:(?P<step>\d{1,18})\.a)?(?P<attempt>\d{1,18})\.(?P<uid>[\w-]+)")
 
 _CHUNK = re.compile(r"\d{1,9}/(?P<step>\d{1,18})\.a(?P<attempt>\d{1,18})\.[\w-]*\.\w+")
+_UPDATE = re.compile(r"(?P<writer>\d{1,18}\.[\w-]+)/(?P<slot>\d{1,9})(?P<final>\.final)?\.json")
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
+
+
+class UpdateKey(NamedTuple):
+    """Names a stored update. The greater of two keys of one slot is the newer one."""
+
+    attempt: int
+    slot: int
+    is_final: bool
+    key: str
 
 
 class CheckpointRepository:
@@ -315,14 +327,15 @@ class CheckpointRepository:
         self._committed = committed = self._index_checkpoints(records)
         return {checkpoint: records[name].modified for checkpoint, name in committed.items()}
 
-    def list_outputs(self) -> list[str]:
-        """Return the URI of the final outputs of each attempt that has any."""
-        names = self._store.list_directories(self._key("outputs/"))
-        return [self._store.get_uri(self._key("outputs", name, "")) for name in names]
+    def find_results(self) -> str | None:
+        """Return the URI of the published results, or None unless they are complete."""
+        if not self._store.list(self._key(RESULTS_DIRECTORY, RESULTS_LISTING)):
+            return None
+        return self._store.get_uri(self._key(RESULTS_DIRECTORY, ""))
 
     def measure_directories(self) -> dict[str, int]:
         """Return the size in bytes of the run's large directories. This lists every object in them."""
-        names = ("steps", "outputs", "diagnostics", "logs", "archive")
+        names = ("steps", RESULTS_DIRECTORY, "diagnostics", "logs", "archive")
         sizes = {name: sum(entry.size_bytes for entry in self._store.list(self._key(name, ""))) for name in names}
         sizes["steps"] += sum(self.list_chunks().values())
         return sizes
@@ -381,13 +394,21 @@ class CheckpointRepository:
     def name_chunk(self, checkpoint: CheckpointId, slot: int) -> str:
         return f"{slot}/{self._name(checkpoint)}.{uuid.uuid4().hex[:12]}"
 
-    def _chunk_key(self, chunk: str) -> str:
+    def get_chunk_key(self, chunk: str) -> str:
         if not _CHUNK.fullmatch(chunk):  # The name may come from the store.
             raise DamagedCheckpointError(f"its chunk {chunk!r:.100} has an invalid name")
         return self._key("chunks", chunk)
 
+    def rename_chunk(self, chunk: str, checkpoint: CheckpointId) -> str:
+        """Return the name that a chunk would have if it had been uploaded for another checkpoint."""
+        return re.sub(r"/\d+\.a\d+\.", f"/{checkpoint}.", chunk, count=1)
+
+    def read_chunk(self, chunk: str, span: range) -> bytes:
+        """Read from a chunk without verifying it."""
+        return b"".join(self._store.read_ranges([(self.get_chunk_key(chunk), span)], lambda: True))
+
     def put_chunk(self, chunk: str, body: RangeReader) -> None:
-        self._store.upload(self._chunk_key(chunk), body)
+        self._store.upload(self.get_chunk_key(chunk), body)
 
     def list_chunks(self, prefix: str = "") -> dict[str, int]:
         """Return the size in bytes of each chunk."""
@@ -413,7 +434,7 @@ class CheckpointRepository:
         return next((chunk for chunk, size_bytes in sizes.items() if present.get(chunk, -1) < size_bytes), None)
 
     def delete_chunks(self, chunks: Iterable[str]) -> None:
-        _request_each(self._store.delete, list(map(self._chunk_key, chunks)))
+        _request_each(self._store.delete, list(map(self.get_chunk_key, chunks)))
 
     def delete_unused_chunks(self, run: Inventory, may_delete: Callable[[], bool]) -> None:
         """Delete the chunks that nothing needs, after `take_inventory` has returned `run` and checkpoints were
@@ -449,7 +470,7 @@ class CheckpointRepository:
         call_with_retries(partial(self._store.put, self._record_key(name, record.rank), msgspec.json.encode(record)))
 
     def put_file(self, name: str, content: Path | bytes, is_needed: Callable[[], bool] = lambda: True) -> str:
-        """Upload a file that is not part of a checkpoint, such as an output, a log or diagnostics, and return its URI.
+        """Upload a file that is not part of a checkpoint, such as a log or diagnostics, and return its URI.
 
         `name` is relative to the run. A file that is growing is uploaded up to its current size. Raises OSError if it
         cannot be read, StoreError after the store's retries, and TransferCanceledError once `is_needed` returns False.
@@ -510,9 +531,32 @@ class CheckpointRepository:
                 break
         return None
 
+    def list_updates(self) -> list[UpdateKey]:
+        """Return the updates of all pods and attempts, newest attempt first."""
+        directory = self._key("mirror/")
+        names = (entry.key.removeprefix(directory) for entry in self._store.list(directory))
+        matches = list(filter(None, map(_UPDATE.fullmatch, names)))
+        owners = self._filter_by_owner({match["writer"] for match in matches})
+        attempts = {owner[0]: int(owner["attempt"]) for owner in owners}
+        updates = [
+            UpdateKey(attempts[match["writer"]], int(match["slot"]), bool(match["final"]), directory + match[0])
+            for match in matches
+            if match["writer"] in attempts
+        ]
+        return sorted(updates, reverse=True)
+
+    def read_update(self, update: UpdateKey, is_needed: Callable[[], bool]) -> Location:
+        """Raises DamagedCheckpointError or ObjectNotFoundError."""
+        return self._open_index(decode_part(self._store.get(update.key)[0]), is_needed)
+
+    def delete_updates(self) -> None:
+        """Delete the updates that this job has written."""
+        own = [update.key for update in self.list_updates() if f"/{self._name(update.attempt)}/" in update.key]
+        _request_each(self._store.delete, own)
+
     def _open_index(self, part: CheckpointPart, is_needed: Callable[[], bool]) -> Location:
         manifest = Manifest(checkpoint=part.checkpoint, world_size=0, compatibility_key="", shards=())
-        return Location(ShardReader(self._store, manifest, str, is_needed, chunk_key=self._chunk_key), 0, part)
+        return Location(ShardReader(self._store, manifest, str, is_needed, chunk_key=self.get_chunk_key), 0, part)
 
     def record_lineage(self, attempt: int, lineage: Sequence[Attempt]) -> None:
         """Write the missing records of an attempt and its ancestors.
@@ -702,7 +746,7 @@ class CheckpointRepository:
             checkpoint = earlier.get(name)
             if checkpoint is not None and (checkpoint in useless or now - upload.initiated > MAX_UPLOAD_AGE):
                 stale.append(upload)
-        for directory in ("outputs/", "diagnostics/"):
+        for directory in (f"{RESULTS_DIRECTORY}/", "diagnostics/"):
             others = self._store.list_incomplete_uploads(self._key(directory))
             stale += [upload for upload in others if now - upload.initiated > MAX_UPLOAD_AGE]
         if stale and may_delete():
@@ -714,12 +758,9 @@ class CheckpointRepository:
         links = {}
         if unneeded:
             links = self._group_by_attempt("attempts", r"(\d{1,18})\.")
-        # The outputs of other jobs are their results.
-        outputs = self._group_by_attempt("outputs", r"a(\d{1,18})" + re.escape(f"{self._name('')}/"))
         groups = [
             [links[number] for number in unneeded if number in links],
             [[key] for key in self._claims.list_redundant(MAX_ATTEMPTS_WITH_RECORDS)],
-            list(outputs.values())[:-MAX_ATTEMPTS_WITH_OUTPUTS],
             [[key] for key, pin in self.pins.read().items() if not pin.is_active(now)],
         ]
         for directory in ("diagnostics", "mirror"):
@@ -770,7 +811,7 @@ class CheckpointRepository:
         def get_shard_key(rank: int) -> str:
             return self._key("steps", name, manifest.shards[rank].object_name)
 
-        return ShardReader(self._store, manifest, get_shard_key, is_needed, chunk_key=self._chunk_key)
+        return ShardReader(self._store, manifest, get_shard_key, is_needed, chunk_key=self.get_chunk_key)
 
 
 def _request_each(call: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:

@@ -33,8 +33,6 @@ MIN_ABANDONED_AGE = timedelta(hours=24)
 MAX_ATTEMPTS_WITH_RECORDS = 100
 """Diagnostics, updates of the mirror, claims and attempt records are retained for more attempts than a job's status
 refers to."""
-MAX_ATTEMPTS_WITH_OUTPUTS = 3
-"""A job completes only once, so the outputs of its earlier attempts are from attempts that failed in another pod."""
 
 
 class Traits(NamedTuple):

@@ -4,6 +4,7 @@ archive/jobs/<uid>.json                 the summary of a job; slot 0 replaces it
 archive/history/<uid>.json.gz           the curves of a job; the pod with rank 0 extends them
 archive/log/<uid>/<segment>.gz          consecutive lines of one container, each preceded by its Unix time
 archive/failed.json                     the attempts and slots in which failures began; their logs are deleted last
+archive/results.json                    the names of the published results; see `results.py`
 archive/dropped.json                    the period from which log segments were deleted to meet the size limit
 
 A segment is named `p<incarnation>.<boot>.<first line>.a<attempt>.s<slot>`. It has one writer, which replaces it with a
@@ -120,8 +121,11 @@ class RunArchive:
 
     def read_run_start(self) -> int:
         """Return the first attempt of the current run, or 0 if no other run precedes it."""
+        return max(self.list_run_starts(), default=0)
+
+    def list_run_starts(self) -> list[int]:
         names = (entry.key.removeprefix(self._starts) for entry in self._store.list(self._starts))
-        return max((int(name) for name in names if re.fullmatch(r"[0-9]{1,18}", name)), default=0)
+        return [int(name) for name in names if re.fullmatch(r"[0-9]{1,18}", name)]
 
     def list_earlier_jobs(self) -> set[str]:
         """Return the UIDs of the jobs that belong to the runs before the current one."""

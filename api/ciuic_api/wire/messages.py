@@ -399,6 +399,22 @@ class UploadState(Message, frozen=True, kw_only=True):
         return self.size_bytes / self.bytes_per_second if self.bytes_per_second >= 1 else 0.0
 
 
+class Publication(Message, frozen=True, kw_only=True):
+    """The copy of a successful script's stored files to plain objects."""
+
+    is_done: bool = False
+    idle_seconds: Seconds = 0.0
+    """The time since the copy last advanced."""
+    uri: Sentence = ""
+    """Where the results are. It is empty if there are none."""
+    error: Sentence = ""
+    omitted_save_bytes: Int64 = 0
+    """The size of the newest save if it was too large."""
+    omitted_files: Int64 = 0
+    omitted_example: Sentence = ""
+    """The quoted name of one of those files."""
+
+
 class LoadFailure(Message, frozen=True, kw_only=True):
     """An exception inside the load of the restored checkpoint. Its type means no I/O, network, device or memory
     trouble."""
@@ -799,6 +815,8 @@ class Report(Message, frozen=True, kw_only=True):
     """Whether the ranks have exited and every pending upload has either been committed or failed permanently."""
     must_record_completion: bool = False
     """Whether this pod writes the run's summary to the store, and has not yet written that the job is Complete."""
+    publication: Publication | None = None
+    """Slot 0 of a script reports this from the time at which it learns that the job is Complete."""
     quiet_seconds: Seconds = 0.0
     """For this long, the agent sends another report only if something changes or the operator asks for one."""
 

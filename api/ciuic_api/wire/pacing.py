@@ -52,6 +52,7 @@ def extract_triggers(report: Report) -> tuple[object, ...]:
         report.upload.failing_seconds > 0,
         report.uploads_done,
         report.must_record_completion,
+        report.publication and report.publication.is_done,
         report.diagnostics,
         report.gpu_faults,
         report.rollback,

@@ -2450,7 +2450,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reference/reasons.md.
                       minItems: 1
-                      maxItems: 57
+                      maxItems: 58
                       x-kubernetes-list-type: atomic
                       items:
                         type: string
@@ -2484,6 +2484,7 @@ spec:
                         - ResumeFailed
                         - ResumeAbandoned
                         - OutputsNotSaved
+                        - ResultsNotPublished
                         - CodeChanged
                         - RunNotContinued
                         - SettingsChanged
@@ -2934,7 +2935,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 51
+                maxItems: 52
                 x-kubernetes-list-type: atomic
                 items:
                   type: object

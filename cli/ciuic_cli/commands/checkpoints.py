@@ -95,10 +95,10 @@ def list_checkpoints(
     location = run_options.locate(cluster, name)
     with open_repository(cluster, location) as repository:
         entries = checkpoints.list_checkpoints(repository)
-        outputs = repository.list_outputs()
+        results = repository.find_results()
         sizes = repository.measure_directories()
     if output is not OutputFormat.TABLE:
-        listing = {"run": location.uri, "checkpoints": entries, "outputs": outputs, "storedBytes": sizes}
+        listing = {"run": location.uri, "checkpoints": entries, "results": results, "storedBytes": sizes}
         print_data(listing, output)
         return
     if entries:
@@ -108,8 +108,8 @@ def list_checkpoints(
         print_result(f"{location.uri} has no checkpoints.")
     if parts := [f"{format_bytes(size)} in {directory}/" for directory, size in sizes.items() if size]:
         out.print(f"Stored: {', '.join(parts)}")
-    for uri in outputs:
-        print_result(f"Final outputs: {uri}")
+    if results:
+        print_result(f"Results: {results}")
 
 
 def _format_entry(entry: checkpoints.CheckpointEntry) -> tuple[object, ...]:
@@ -216,7 +216,7 @@ def fork_run(
     run_options: RunOptions,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Start a new run from a checkpoint by copying it. The checkpoint is pinned during the copy."""
+    """Start a new run from a checkpoint by copying it. The newest one comes with the files written after it."""
     check_run_name(new_run)
     requested = parse_checkpoint(step)
     cluster = cluster_options.connect()

@@ -99,13 +99,13 @@ def _delete_job(cluster: Cluster, body: Json) -> None:
         return
     if job.ranks_started and job.state not in (*TERMINAL, State.SUSPENDED):
         print_warning("the job was still running, so its steps since the newest checkpoint may be lost")
-    print_result(f"The log, metrics, code, outputs and checkpoints that it has stored stay in {location.uri}")
+    print_result(f"The log, metrics, code, results and checkpoints that it has stored stay in {location.uri}")
     if job.last_committed is not None:  # Otherwise the run may still have checkpoints that this job has never seen.
         out.print(describe_saved(job))
     options = _format_run_options(cluster, name, location)
     print_hint(f"To read the log:     kubectl deepseek logs {name}{options}")
     if may_have_outputs(job):
-        print_hint(f"To get the outputs:  kubectl deepseek download {name}{options}")
+        print_hint(f"To get the results:  kubectl deepseek download {name}{options}")
     print_hint(f"To list checkpoints: kubectl deepseek checkpoints list {name}{options}")
     # A run with a chosen name may be another job's, unless this job has trained in it.
     has_trained = job.step > 0 or job.last_committed is not None or job.state == State.COMPLETE
@@ -193,12 +193,12 @@ def _purge_old_runs(cluster: Cluster, settings: Json, age: timedelta, *, is_conf
                 f"{plan.modified:%Y-%m-%d %H:%M}",
                 len(plan.ownership.uids),
                 len(plan.parts[ObjectKind.MANIFESTS]),
-                _format_size(plan.parts[ObjectKind.MODEL] + plan.parts[ObjectKind.OUTPUTS]),
+                _format_size(plan.parts[ObjectKind.MODEL] + plan.parts[ObjectKind.RESULTS]),
                 _format_size(plan.objects),
             )
             for plan in plans
         ]
-        columns = ("RUN", "LAST CHANGE (UTC)", "JOBS", "CHECKPOINTS", "MODELS AND OUTPUTS", "SIZE")
+        columns = ("RUN", "LAST CHANGE (UTC)", "JOBS", "CHECKPOINTS", "MODELS AND RESULTS", "SIZE")
         out.print(render_section(base.path, columns, rows))
         _confirm(format_count(len(plans), "run"), is_confirmed)
         for plan in plans:
@@ -222,7 +222,7 @@ def _print_plan(plan: PurgePlan) -> None:
     records = (ObjectKind.MANIFESTS, ObjectKind.RECORDS, ObjectKind.STARTS, ObjectKind.SUMMARIES, ObjectKind.CLAIMS)
     rows = [
         ("the exported model", parts[ObjectKind.MODEL]),
-        ("outputs, including any final model", parts[ObjectKind.OUTPUTS]),
+        ("results, including any final model", parts[ObjectKind.RESULTS_LISTING] + parts[ObjectKind.RESULTS]),
         (
             f"{format_count(len(parts[ObjectKind.MANIFESTS]), 'checkpoint')} and saved files",
             parts[ObjectKind.CHECKPOINT_DATA],

@@ -23,7 +23,7 @@ def download_results(
         str | None, typer.Option(help="Download a checkpoint instead: latest, best, a step, or a name such as 1000.a2.")
     ] = None,
     attempt: Annotated[
-        int | None, typer.Option(min=1, help="The attempt whose outputs to download (default: the last with outputs).")
+        int | None, typer.Option(min=1, help="Download an earlier run with this name: the one that has this attempt.")
     ] = None,
     include: Annotated[
         list[str] | None,
@@ -34,11 +34,11 @@ def download_results(
     run_options: RunOptions,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Download the outputs or a checkpoint of a job, also after the job was deleted.
+    """Download the files or a checkpoint of a job, also after the job was deleted.
 
-    Outputs are the files that the command has written below its working directory or its checkpoint directory. A
-    running job gives those that it has written so far, and a fine-tuning job its exported model. Nothing is written
-    outside the destination.
+    You get the working directory and the checkpoint directory as the command has left them, also after a failure or a
+    stop, without unchanged inputs. A running job gives the files that it has written so far, and a fine-tuning job its
+    exported model. Nothing is written outside the destination.
     """
     job = Job(cluster_options.connect(), name, run_options.build_settings())
     columns = (progress.BarColumn(), progress.DownloadColumn(binary_units=True), progress.TransferSpeedColumn())

@@ -268,7 +268,7 @@ def _follow(job: Job) -> int:
         return 1
     if status.state != State.COMPLETE:
         err.print(Text(f"Job {job.name} was stopped.", style="magenta"))
-        _print_commands(job, {"continue": "resume", "download its outputs": "download"})
+        _print_commands(job, {"continue": "resume", "download its results": "download"})
         return 1
     if warnings := reporter.describe_changes(status):
         print_hint(warnings)
@@ -283,7 +283,7 @@ def _report_completion(job: Job, status: JobSummary) -> None:
     err.print(Text(f"{result}.", style="green"))
     commands = {}
     if may_have_outputs(status):
-        commands["download its outputs"] = "download"
+        commands["download its results"] = "download"
     commands["see its curves"] = "dashboard"
     _print_commands(job, commands)
 

@@ -13,6 +13,8 @@ from ciuic_api.training.spec import EXPORT_DIRECTORY, EXPORT_PROVENANCE
 from ciuic_api.wire.messages import Owner
 from ciuic_store.backends.base import ObjectInfo
 from ciuic_store.claims import Claim
+from ciuic_store.repository import RESULTS_DIRECTORY, RESULTS_LISTING
+from ciuic_store.results import RESULTS_RECORD, ResultsRecord
 from ciuic_store.run_archive import RunSummary
 
 from .results import LAST_EXPORT_FILES
@@ -23,7 +25,8 @@ class ObjectKind(enum.Enum):
 
     MANIFESTS = enum.auto()
     CHECKPOINT_DATA = enum.auto()
-    OUTPUTS = enum.auto()
+    RESULTS_LISTING = enum.auto()
+    RESULTS = enum.auto()
     MODEL = enum.auto()
     CODE = enum.auto()
     RECORDS = enum.auto()
@@ -39,11 +42,10 @@ _CHECKPOINT_KEYS = {
     rf"steps/\d+\.a{_ATTEMPT}\.{_UID}/.*": ObjectKind.CHECKPOINT_DATA,
     rf"chunks/\d+/\d+\.a{_ATTEMPT}\.{_UID}\.[\w-]+": ObjectKind.CHECKPOINT_DATA,
     rf"attempts/{_ATTEMPT}\.{_UID}\.json": ObjectKind.RECORDS,
+    rf"mirror/{_ATTEMPT}\.{_UID}/.*": ObjectKind.RECORDS,
 }
-"""A fork copies these with the UID of their first writer."""
+"""A fork copies these with another UID than that of the job which continues it."""
 _JOB_KEYS = {
-    rf"mirror/\d+\.{_UID}/.*": ObjectKind.RECORDS,
-    rf"outputs/a\d+\.{_UID}/.*": ObjectKind.OUTPUTS,
     rf"archive/log/{_UID}/.*": ObjectKind.RECORDS,
     rf"archive/history/{_UID}\.json\.gz": ObjectKind.RECORDS,
     rf"archive/jobs/{_UID}\.json": ObjectKind.SUMMARIES,
@@ -76,7 +78,7 @@ class Ownership:
     """The attempts of a checkpoint that was copied here, and that one of the jobs has continued."""
     has_shared_objects: bool
     named: Mapping[str, ObjectKind]
-    """The paths of the claims and of the exported model."""
+    """The paths of the claims, the results and the exported model."""
 
     def has_attempt(self, attempt: int) -> bool:
         return attempt in self.attempts or attempt in self.copied_attempts
@@ -107,6 +109,7 @@ def find_ownership(
     claims: Sequence[Claim],
     owners: Mapping[int, Owner],
     summaries: Sequence[RunSummary],
+    results: ResultsRecord,
 ) -> Ownership:
     """Return what the jobs `uids` own.
 
@@ -130,6 +133,10 @@ def find_ownership(
             copied_attempts = range(first)
 
     named = {f"claims/{claim.key.rpartition('/')[2]}": ObjectKind.CLAIMS for claim in own_claims}
+    if results.job_uid in uids:
+        named |= {f"{RESULTS_DIRECTORY}/{name}": ObjectKind.RESULTS for name in results.names}
+        named[f"{RESULTS_DIRECTORY}/{RESULTS_LISTING}"] = ObjectKind.RESULTS_LISTING
+        named[RESULTS_RECORD] = ObjectKind.RECORDS
     if _owns_model(uids, summaries):
         named |= _list_model_files(objects)
     return Ownership(

@@ -23,6 +23,7 @@ from ciuic_store.backends.base import ObjectInfo, Store, StoreRejectedError, cal
 from ciuic_store.claims import Claim, ClaimLog
 from ciuic_store.local_files import is_plain_path
 from ciuic_store.pins import PinSet
+from ciuic_store.results import read_results_record
 from ciuic_store.run_archive import MAX_CONCURRENCY, RunArchive, RunSummary
 from deepseekjob.errors import ClientError
 from deepseekjob.notices import report_warning
@@ -37,7 +38,7 @@ RUN_DIRECTORIES = frozenset(
         "steps",
         "chunks",
         "mirror",
-        "outputs",
+        "results",
         "export",
         "diagnostics",
         "logs",
@@ -203,7 +204,7 @@ def _select_objects(
         location=location,
         owner=owner,
         summary=next((job for job in summaries if job.uid == owner.uid), None),
-        ownership=find_ownership(uids, listed, claims, owners, summaries),
+        ownership=find_ownership(uids, listed, claims, owners, summaries, read_results_record(store, location.prefix)),
         known_claims=claims,
         other_runs=tuple(nested - {root}),
         parts={part: [] for part in ObjectKind},

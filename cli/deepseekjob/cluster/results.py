@@ -1,6 +1,6 @@
-"""Copies a run's outputs, its exported model or one of its checkpoints to this machine.
+"""Copies a script's files, an exported model or a checkpoint to this machine.
 
-The outputs of a running job are not in the store yet, so they are read from its pods. A pod is as hostile as a store:
+The store lags behind a running job, so its files are read from its pods. A pod is as hostile as a store:
 `write_files` checks every name, and no file gets more bytes than were listed.
 """
 
@@ -28,6 +28,7 @@ from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_archive import RunArchive
 from ciuic_store.selection import CheckpointSelector, ExportError, hold_checkpoint
 from ciuic_store.shards import ShardReader
+from ciuic_store.versions import merge_parts, open_newest_version
 from deepseekjob.cluster.job_summary import read_status
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
@@ -57,7 +58,7 @@ class Download:
     """The files that `Job.download` has written to this machine."""
 
     subject: str
-    """A description of the download, such as "the outputs of attempt 2"."""
+    """A description of the download, such as "the files of attempt 2"."""
     directory: Path
     """The directory to which the files were written."""
     files: tuple[Path, ...]
@@ -67,7 +68,7 @@ class Download:
 
 
 def download_results(cluster: Cluster, location: RunLocation, attempt: int | None, target: Target) -> Download:
-    """Download the export of the built-in trainer, or else the outputs. Raises ClientError or OSError."""
+    """Download the export of the built-in trainer, or else a script's files. Raises ClientError or OSError."""
     job = location.job
     if job is not None and "training" in job["spec"]:
         return _download_export(cluster, location, job["spec"], attempt, target)
@@ -79,7 +80,7 @@ def download_results(cluster: Cluster, location: RunLocation, attempt: int | Non
         # Only the archive knows whether a deleted job has used the built-in trainer.
         summary = RunArchive(store, location.prefix).read_summary() if job is None else None
         if summary is None or "training" not in summary.spec:
-            return _download_outputs(store, location, attempt, target)
+            return _download_version(store, location, attempt, target)
     return _download_export(cluster, location, summary.spec, attempt, target)
 
 
@@ -89,9 +90,7 @@ def _download_export(
     """Download the model that the built-in trainer has exported or, if only `logs` is selected, the files of its
     trackers."""
     if attempt is not None:
-        raise ClientError(
-            "--attempt selects the outputs of a command, but this job uses the built-in trainer; remove it"
-        )
+        raise ClientError("--attempt selects the files of a command, but this job uses the built-in trainer; remove it")
     if target.include and all(pattern.partition("/")[0] == "logs" for pattern in target.include):
         with open_run_store(cluster, location) as store:
             files = [file._replace(name=f"logs/{file.name}") for file in _list_files(store, f"{location.prefix}/logs/")]
@@ -193,40 +192,37 @@ def _download_live_files(files: list[StoredFile], target: Target) -> Download:
     if not files:
         selection = "that --include matches" if target.include else "to download"
         raise ClientError(
-            f"the running job has not written a file {selection} yet. Outputs are the files below its working directory"
-            " and its checkpoint directory; --attempt selects those of an earlier attempt"
+            f"the running job has not written a file {selection} yet, below its working directory or its checkpoint"
+            " directory"
         )
     return _download("the files of the running job", files, replace(target, include=()), are_changing=True)
 
 
-def _download_outputs(store: Store, location: RunLocation, attempt: int | None, target: Target) -> Download:
-    """Download the outputs of an attempt, by default the last one that has any.
+def _download_version(store: Store, location: RunLocation, attempt: int | None, target: Target) -> Download:
+    """Download the newest version of the current run, or of the one that has `attempt`.
 
-    Raises ClientError, ExportError, OSError or StoreError.
+    Raises ClientError, DamagedCheckpointError, ExportError, OSError or StoreError.
     """
-    prefix = f"{location.prefix}/outputs/"
-    matches = (re.fullmatch(r"a(\d{1,18})(?:\.(.+))?", name) for name in store.list_directories(prefix))
-    directories = {int(match[1]): match for match in matches if match}
-    if not directories:
+    run = CheckpointRepository(store, location.prefix, compatibility_key="")
+    version = open_newest_version(run, attempt)
+    for problem in version.problems:
+        report_warning(f"some files may be outdated or missing, because {problem}")
+    files = [file.as_stored_file() for file in merge_parts(version)]
+    run_start = run.archive.read_run_start()
+    if not files and attempt is None and run_start:
         raise ClientError(
-            f"{location.uri} has no outputs. They are stored when the command ends or the job is stopped, from the"
-            " checkpoint directory and, if `run` has created the job, from the working directory;"
-            " `--checkpoint latest` downloads the newest checkpoint"
+            f"the current run has stored no files; for those of the run before it, add --attempt {run_start - 1}"
         )
-    available = ", ".join(map(str, sorted(directories)))
-    if attempt is None and max(directories) < RunArchive(store, location.prefix).read_run_start():
+    if not files:
         raise ClientError(
-            f"the current run has no outputs; for those of an earlier run, set --attempt to one of {available}"
+            f"{location.uri} has no files of a script. They are stored from the checkpoint directory and, if `run` has"
+            " created the job, from the working directory"
         )
-    attempt = attempt or max(directories)
-    if attempt not in directories:
-        raise ClientError(f"attempt {attempt} has no outputs; set --attempt to one of {available}")
-    if location.job is not None and directories[attempt][2] not in (None, location.job["metadata"]["uid"]):
-        report_warning("these outputs are from an earlier job, not from the current job")
-    if len(directories) > 1:
-        report_hint(f"Attempts {available} have outputs; --attempt selects one.")
-    files = _list_files(store, f"{prefix}{directories[attempt][0]}/")
-    return _download(f"the outputs of attempt {attempt}", files, target)
+    if attempt is not None and attempt > version.attempt >= run_start:
+        report_warning(f"attempt {attempt} has stored no files")
+    elif attempt is not None and attempt < version.attempt:
+        report_warning(f"the store has only the newest files of a run, and attempt {version.attempt} has stored those")
+    return _download(f"the files of attempt {version.attempt}", files, target)
 
 
 def _list_files(store: Store, prefix: str) -> list[StoredFile]:
@@ -248,7 +244,7 @@ def download_checkpoint(
     Raises ClientError, DamagedCheckpointError, ExportError, OSError or StoreError.
     """
     if not run.list_checkpoints():
-        raise ClientError(f"{location.uri} has no checkpoint; without --checkpoint, the outputs are downloaded")
+        raise ClientError(f"{location.uri} has no checkpoint; without --checkpoint, its files are downloaded")
     with hold_checkpoint(run, requested, "download") as manifest:
         reader = run.open_reader(manifest)
         subject = f"the checkpoint of step {manifest.checkpoint.step}"

@@ -1,4 +1,4 @@
-"""Starts a new job from the newest checkpoint of another one, for `run --resume`.
+"""Starts a new job from the newest checkpoint and the later files of another one, for `run --resume`.
 
 The checkpoint is copied into the new job's own run before that job is created. Sharing the run would save the copy, but
 the new job's retention would then delete the other job's checkpoints, and that job could neither keep running nor be
@@ -15,6 +15,7 @@ from ciuic_api.spec.job_class import JobClass
 from ciuic_api.spec.pod.template import build_effective_template
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.status.job import TERMINAL, State
+from ciuic_store.forks import has_only_updates
 from ciuic_store.manifest import Manifest
 from ciuic_store.redaction import MASK
 from ciuic_store.repository import CheckpointRepository
@@ -35,7 +36,8 @@ INHERITED_FIELDS = ("directory", "pattern", "exclude", "completionMarker", "resu
 class Continuation:
     source: RunLocation
     target: RunLocation
-    manifest: Manifest
+    manifest: Manifest | None
+    """This is None if the other job has stored files, but no checkpoint."""
     ranks: int
     """The size of the new job."""
 
@@ -55,7 +57,7 @@ def plan_continuation(cluster: Cluster, name: str, job: Json, job_class: JobClas
         target = replace(target, run=default_run(cluster.namespace, new_name))
     ranks = effective["spec"].get("nodes", 1) * effective["spec"].get("ranksPerNode", 1)
     manifest, earlier_spec = _read_source(cluster, name, source, earlier, ranks)
-    if bool(manifest.compatibility_key) != ("training" in job["spec"]):
+    if bool(manifest and manifest.compatibility_key) != ("training" in job["spec"]):
         raise ClientError(f"only one of job {name} and the new job uses the built-in trainer; remove --resume")
 
     settings = job["spec"].setdefault("checkpoint", {})
@@ -69,9 +71,12 @@ def plan_continuation(cluster: Cluster, name: str, job: Json, job_class: JobClas
     if earlier is not None and "directory" in saved and saved["directory"] == settings["directory"]:
         _check_shared_directory(earlier, effective["spec"], settings["directory"])
     _warn_about_size(name, earlier_spec, job["spec"])
-    hint = f"The job continues from checkpoint {manifest.checkpoint.step} of job {name}"
-    if earlier is not None and read_status(earlier).state not in (*TERMINAL, State.SUSPENDED):
-        hint += " or a newer one"
+    if manifest is None:
+        hint = f"Job {name} has no checkpoint, so the new job starts with the files that it has written"
+    else:
+        hint = f"The job continues from checkpoint {manifest.checkpoint.step} of job {name}"
+        if earlier is not None and read_status(earlier).state not in (*TERMINAL, State.SUSPENDED):
+            hint += " or a newer one"
     if inherited:
         hint += ", and takes its " + ", ".join(f"checkpoint.{key}" for key in inherited)
     report_hint(f"{hint}.")
@@ -111,7 +116,7 @@ def _locate_source(name: str, earlier: Json | None, target: RunLocation) -> RunL
 
 def _read_source(
     cluster: Cluster, name: str, source: RunLocation, earlier: Json | None, ranks: int
-) -> tuple[Manifest, Json]:
+) -> tuple[Manifest | None, Json]:
     """Return a job's newest checkpoint that `ranks` can load, and its spec, which the store also has for a deleted
     job."""
     with open_run_store(cluster, source) as store:
@@ -122,25 +127,19 @@ def _read_source(
             spec = earlier["spec"]
         elif summary is not None:
             spec = summary.spec
+        if has_only_updates(run):
+            return None, spec
         if not list_current_checkpoints(run):
             if earlier is None and summary is None:
                 raise NotFoundError(
                     f"there is no job {name} in namespace {cluster.namespace}, and no run in {source.uri};"
                     " check the name. For a deleted job that had another store, add its --store options"
                 )
-            raise ClientError(_explain_missing_checkpoint(name, cluster.namespace, spec))
+            raise ClientError(
+                f"job {name} has no checkpoint and no files in the store, so there is nothing to resume; remove"
+                " --resume to start from step 0"
+            )
         return select_loadable_checkpoint(run, LATEST, ranks), spec
-
-
-def _explain_missing_checkpoint(name: str, namespace: str, spec: Json) -> str:
-    cause = f"job {name} has no checkpoint in the store, so there is nothing to resume"
-    if "training" in spec or "directory" in _get_checkpoint_settings(spec):
-        return f"{cause}; remove --resume to start from step 0"
-    return (
-        f"{cause}. That job was started without --checkpoint-directory, so look for its script's checkpoints among its"
-        f" outputs: `kubectl deepseek download {name} ../{name} -n {namespace}`. Then replace --resume with"
-        f" `--data ../{name}:previous`, and point the script's own resume option to the checkpoint below previous/"
-    )
 
 
 def _check_shared_directory(earlier: Json, spec: Json, directory: str) -> None:
@@ -170,12 +169,14 @@ def copy_checkpoint(cluster: Cluster, continuation: Continuation) -> None:
         old, new = (CheckpointRepository(store, run.prefix, compatibility_key="") for run in (source, target))
         if new.read_owner() is not None:
             raise ClientError(f"{target.uri} has the run of an earlier job; choose another --name")
-        is_copied = new.list_checkpoints() == [manifest.checkpoint]
-        if is_copied and new.find_writer(manifest.checkpoint) == old.find_writer(manifest.checkpoint):
-            return
-        if manifest.compatibility_key:  # The built-in trainer warns about changed settings.
-            new.put_fingerprint(old.read_fingerprint())
-    report_hint(f"Copying the newest checkpoint (about {format_bytes(manifest.size_bytes)}).")
+        if manifest is not None:
+            checkpoint = manifest.checkpoint
+            is_copied = max(new.list_checkpoints(), default=None) == checkpoint
+            if is_copied and new.find_writer(checkpoint) == old.find_writer(checkpoint):
+                return
+            if manifest.compatibility_key:  # The built-in trainer warns about changed settings.
+                new.put_fingerprint(old.read_fingerprint())
+            report_hint(f"Copying the newest checkpoint (about {format_bytes(manifest.size_bytes)}).")
     # The pod selects and pins it, because a running job may have deleted the planned one by the time that the pod
     # starts.
     arguments = [target.uri, f"--checkpoint={LATEST}", f"--ranks={continuation.ranks}"]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import datetime
-from typing import IO, TypeVar
+from typing import IO, NamedTuple, TypeVar
 
 from ciuic_api.backoff import backoff_seconds
 from ciuic_store.backends.transfers import (
@@ -78,6 +78,15 @@ class IncompleteUpload:
     key: str
     upload_id: str
     initiated: datetime
+
+
+class CopySource(NamedTuple):
+    """Bytes of an object that become a piece of another one."""
+
+    key: str
+    span: range
+    is_whole: bool
+    """Whether these are all bytes of the object."""
 
 
 def compute_backoff_seconds(attempts: int) -> float | None:
@@ -208,6 +217,13 @@ class Store(ABC):
     @abstractmethod
     def _upload(self, key: str, body: RangeReader) -> None:
         """Write an object atomically."""
+
+    def copy(self, key: str, sources: Sequence[CopySource], on_progress: Callable[[], None]) -> bool:
+        """Let the store join pieces of objects into a new one, which appears atomically.
+
+        Returns False if the store cannot do that, so that the caller must read and write the bytes.
+        """
+        return False
 
     def _write_parts(self, body: RangeReader, write: Callable[[int, int, RequestBody], Result]) -> Sequence[Result]:
         """Concurrently call `write` with the index, byte offset and content of each part, and return the results."""

@@ -20,6 +20,7 @@ from typing import IO
 
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.base import (
+    CopySource,
     IncompleteUpload,
     ObjectInfo,
     ObjectNotFoundError,
@@ -37,9 +38,14 @@ PARTIAL_PREFIX = ".ciuic-partial-"
 HIDDEN_PREFIXES = (PARTIAL_PREFIX, ".nfs", ".fuse_hidden")
 """NFS and FUSE keep a deleted file under another name for as long as it is open."""
 UNSUPPORTED = (errno.EPERM, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)
+COPY_BYTES = 64 * 1024**2
 CREATE_ATTEMPTS = 5
 MAX_DEPTH = 64
 """Listings ignore deeper directories, which only an attacker creates. Each level holds descriptors."""
+
+
+class _CopyUnsupportedError(Exception):
+    """The file system cannot copy between two files."""
 
 
 class DirectoryStore(Store):
@@ -106,6 +112,33 @@ class DirectoryStore(Store):
 
         with self._create(key) as file:
             self._write_parts(body, write)
+
+    def copy(self, key: str, sources: Sequence[CopySource], on_progress: Callable[[], None]) -> bool:
+        """File systems such as NFS 4.2 and XFS do this without sending or even duplicating the bytes."""
+        try:
+            with self._create(key) as file, watch_volume(None):
+                for source in sources:
+                    for start in source.span[::COPY_BYTES]:
+                        self._copy_range(source.key, range(start, min(start + COPY_BYTES, source.span.stop)), file)
+                        on_progress()
+        except _CopyUnsupportedError:
+            return False
+        return True
+
+    def _copy_range(self, key: str, span: range, target: IO[bytes]) -> None:
+        if not hasattr(os, "copy_file_range"):
+            raise _CopyUnsupportedError
+        with self._open(key) as source:
+            while span:
+                try:
+                    copied = os.copy_file_range(source.fileno(), target.fileno(), len(span), span.start)
+                except OSError as error:
+                    if error.errno not in (*UNSUPPORTED, errno.EXDEV):
+                        raise
+                    copied = 0
+                if not copied:
+                    raise _CopyUnsupportedError
+                span = span[copied:]
 
     def _read_range(self, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
         with self._open(key) as file:

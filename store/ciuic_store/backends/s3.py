@@ -1,6 +1,6 @@
 """A blocking S3 client with conditional writes, retried multipart transfers and a small set of error types."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -21,7 +21,9 @@ from urllib3.exceptions import HTTPError
 
 from ciuic_api.wire.agent_config import ADDRESSING, StoreConfig
 from ciuic_store.backends.base import (
+    MAX_PARTS,
     PART_BYTES,
+    CopySource,
     IncompleteUpload,
     ObjectInfo,
     ObjectNotFoundError,
@@ -50,6 +52,8 @@ PART_RESPONSE_SECONDS = 60
 COMPLETE_UPLOAD_SECONDS = 300
 """The timeout for CompleteMultipartUpload. Some stores take minutes, and timing out means uploading everything
 again."""
+MIN_PART_BYTES = 5 * 1024**2
+"""S3 requires this size of each part but the last, and of each object from which it copies a range."""
 AUTHENTICATION_CODES = frozenset(
     {
         "InvalidAccessKeyId",
@@ -103,6 +107,9 @@ class S3Store(Store):
         self._uploader.meta.events.register("needs-retry.s3", self._get_retry_delay)
         self._uploader.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_completion_timeout)
         self._uploader.meta.events.register("before-call.s3.UploadPart", _extend_part_timeout)
+        for operation in ("CopyObject", "UploadPartCopy"):
+            self._uploader.meta.events.register(f"before-call.s3.{operation}", _extend_completion_timeout)
+        self._can_copy = True
 
     def _create_client(self, session: Any, config: StoreConfig, connect_seconds: float) -> Any:
         try:
@@ -183,21 +190,58 @@ class S3Store(Store):
             raise self._translate_error(error, key) from error
 
     def _upload_multipart(self, key: str, body: RangeReader) -> None:
+        def write(target: dict[str, str], index: int, _: int, part: RequestBody) -> str:
+            return str(self._uploader.upload_part(**target, PartNumber=index + 1, Body=part)["ETag"])
+
+        self._write_multipart(key, lambda target: self._write_parts(body, partial(write, target)))
+
+    def _write_multipart(self, key: str, write_parts: Callable[[dict[str, str]], Sequence[str]]) -> None:
+        """`write_parts` gets the arguments that name the upload, and returns the ETags of its parts."""
         upload_id = self._uploader.create_multipart_upload(Bucket=self.bucket, Key=key)["UploadId"]
         target = {"Bucket": self.bucket, "Key": key, "UploadId": upload_id}
-
-        def write(index: int, _: int, part: RequestBody) -> dict[str, object]:
-            response = self._uploader.upload_part(**target, PartNumber=index + 1, Body=part)
-            return {"PartNumber": index + 1, "ETag": response["ETag"]}
-
         try:
-            self._uploader.complete_multipart_upload(
-                **target, MultipartUpload={"Parts": self._write_parts(body, write)}
-            )
+            parts = [{"PartNumber": number, "ETag": etag} for number, etag in enumerate(write_parts(target), 1)]
+            self._uploader.complete_multipart_upload(**target, MultipartUpload={"Parts": parts})
         except BaseException:
             with suppress(StoreError):
                 self._call("abort_multipart_upload", Key=key, UploadId=upload_id)
             raise
+
+    def copy(self, key: str, sources: Sequence[CopySource], on_progress: Callable[[], None]) -> bool:
+        are_valid_parts = len(sources) <= MAX_PARTS and all(len(item.span) >= MIN_PART_BYTES for item in sources[:-1])
+        if not self._can_copy or not are_valid_parts:
+            return False
+
+        def copy_part(target: dict[str, str], item: tuple[int, CopySource]) -> str:
+            etag = self._copy_part({**target, "PartNumber": item[0]}, item[1])
+            on_progress()
+            return etag
+
+        try:
+            if len(sources) == 1 and sources[0].is_whole:
+                origin = {"Bucket": self.bucket, "Key": sources[0].key}
+                response = self._uploader.copy_object(Bucket=self.bucket, Key=key, CopySource=origin)
+                if not response.get("CopyObjectResult"):
+                    raise KeyError("CopyObjectResult")
+            else:
+                items = list(enumerate(sources, 1))
+                self._write_multipart(key, lambda target: list(self._pool.map(partial(copy_part, target), items)))
+        except (ClientError, KeyError):  # Some stores take the request for an upload, and answer without a result.
+            self._can_copy = False
+            return False
+        except (BotoCoreError, OSError) as error:
+            raise self._translate_error(error, key) from error
+        on_progress()
+        return True
+
+    def _copy_part(self, arguments: dict[str, object], source: CopySource) -> str:
+        if not source.is_whole and len(source.span) <= MIN_PART_BYTES:
+            data = self._read_range(source.key, source.span, lambda: True)
+            return str(self._uploader.upload_part(**arguments, Body=data)["ETag"])
+        if not source.is_whole:
+            arguments["CopySourceRange"] = f"bytes={source.span.start}-{source.span.stop - 1}"
+        origin = {"Bucket": self.bucket, "Key": source.key}
+        return str(self._uploader.upload_part_copy(**arguments, CopySource=origin)["CopyPartResult"]["ETag"])
 
     def _get_retry_delay(
         self, attempts: int, response: Any, caught_exception: Exception | None, operation: Any, **_: object

@@ -3,6 +3,7 @@
 To test your own store instead, set CONFORMANCE_URL as described in docs/cluster/storage.md.
 """
 
+import copy
 import itertools
 import os
 import threading
@@ -17,6 +18,7 @@ from typing import Any, cast
 
 import msgspec
 import pytest
+from botocore.exceptions import ClientError
 
 from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_api.wire.agent_config import StoreConfig
@@ -25,8 +27,10 @@ from ciuic_api.wire.messages import Owner
 from ciuic_store.backends.base import PART_BYTES, Store, call_with_retries
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.backends.s3 import S3Store
+from ciuic_store.backends.transfers import TransferPool
 from ciuic_store.claims import AmbiguousOwnerError
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.results import Publisher
 from ciuic_store.selection import list_current_checkpoints
 from tests.support.builders import agent_config
 from tests.support.fakes.s3_dialects import DIALECTS, serve_dialects
@@ -34,6 +38,7 @@ from tests.support.processes.agents import attempt_link
 from tests.support.processes.ceph_server import serve_ceph
 from tests.support.processes.old_minio import serve_old_minio
 from tests.support.processes.runs import FIRST, WORLD, apply_retention, content, owner, put, put_data, read, save
+from tests.support.stored_versions import store_update
 from tools.processes.s3_server import ACCESS_KEY, SECRET_KEY, S3Server
 from tools.processes.waiting import GUARD_SECONDS
 
@@ -140,6 +145,36 @@ def backend(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 @pytest.fixture
 def run(backend: Run) -> Run:
     return replace(backend, prefix=f"{backend.prefix}/{uuid.uuid4().hex}")
+
+
+@WITHOUT_DIALECTS
+@pytest.mark.parametrize("can_copy", [True, False])
+def test_large_results_do_not_pass_through_the_pod(run: Run, monkeypatch: pytest.MonkeyPatch, can_copy: bool) -> None:
+    monkeypatch.setattr("ciuic_store.chunks.CHUNK_BYTES", PART_BYTES)
+    files = {"model": os.urandom(2 * PART_BYTES + 100), "adapter": os.urandom(2**21), "config": b"{}", "empty": b""}
+    store_update(run.open("job"), files)
+    reads: list[int] = []
+    read_range = run.store._read_range
+
+    def count_read(key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
+        reads.append(len(part))
+        return read_range(key, part, is_needed)
+
+    def refuse(**_: object) -> None:
+        raise ClientError({"Error": {"Code": "NotImplemented"}}, "CopyObject")
+
+    monkeypatch.setattr(run.store, "_read_range", count_read)
+    if not can_copy and isinstance(run.store, S3Store):
+        for name in ("copy_object", "upload_part_copy"):
+            monkeypatch.setattr(run.store._uploader, name, refuse)
+    elif not can_copy:
+        monkeypatch.delattr("os.copy_file_range")
+    writer = copy.copy(run.store)
+    writer._pool = TransferPool(2)
+    Publisher(run.open("job"), writer, run.prefix, "job", lambda: None).publish()
+    assert (sum(reads) <= 102) == can_copy
+    assert all(run.store.get(f"{run.prefix}/results/{name}")[0] == data for name, data in files.items())
+    assert not run.store.list_incomplete_uploads(f"{run.prefix}/")
 
 
 def test_probe_reports_create_if_absent_and_leaves_nothing(run: Run) -> None:

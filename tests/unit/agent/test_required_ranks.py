@@ -54,10 +54,11 @@ def test_a_job_restores_the_newest_checkpoint_that_fits(source: Path, ranks: int
 )
 def test_a_fork_copies_the_newest_checkpoint_that_fits(source: Path, option: str, expected: CheckpointId) -> None:
     main(["fork", str(source), str(source.with_name("fork")), option])
-    assert open_run(source.with_name("fork")).list_checkpoints() == [expected]
+    base = set() if option == "--checkpoint=20" else {OWN}  # It has the script's directory.
+    assert set(open_run(source.with_name("fork")).list_checkpoints()) == {expected, *base}
 
 
 def test_a_fork_is_refused_if_no_checkpoint_fits(source: Path, tmp_path: Path) -> None:
-    main(["fork", str(source), str(tmp_path / "periodic"), "--ranks=8"])
+    main(["fork", str(source), str(tmp_path / "periodic"), "--checkpoint=20"])
     with pytest.raises(SystemExit, match="only a job with 8 ranks"):
         main(["fork", str(tmp_path / "periodic"), str(tmp_path / "smaller"), "--ranks=4"])

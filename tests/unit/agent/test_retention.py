@@ -221,7 +221,6 @@ def test_what_attempts_store_besides_checkpoints_is_bounded(tmp_path: Path, monk
     earlier = open_run(path, "earlier")
     run = open_run(path)
     earlier.claim(owner(1, "earlier"), "")
-    result = Path(earlier.put_file(earlier.name_output(1, "model"), b"result"))
     profile = Path(run.put_file("diagnostics/profiles/1.json", b"trace"))
     newest = save(earlier, 1, FIRST)
     counts = []
@@ -230,17 +229,14 @@ def test_what_attempts_store_besides_checkpoints_is_bounded(tmp_path: Path, monk
         newest = save(run, attempt, attempt_link(attempt, newest.attempt, newest))
         run.put_file(f"diagnostics/a{attempt}/slot-00000.json", b"{}")
         run.put_update(attempt, 0, describe_part("/output", newest, files={}))
-        run.put_file(run.name_output(attempt, "model"), b"model")
         apply_retention(run, attempt, ())
         run.delete_old_records(run.take_inventory(attempt, (), now), now, lambda: True)
         counts.append(len(list(path.rglob("*"))))
     assert len(set(counts[-5:])) == 1, counts
-    assert list_steps(path) == [10, 11] and result.exists() and profile.exists()
-    assert (
-        run.open_update(0, describe_part("/output", newest, files={}).token, 0, lambda: True)
-        and (path / "outputs/a11.mine/model").exists()
-        and run.read_owner() == owner(11)
-    )
+    assert list_steps(path) == [10, 11] and profile.exists()
+    assert run.open_update(
+        0, describe_part("/output", newest, files={}).token, 0, lambda: True
+    ) and run.read_owner() == owner(11)
     claims = run._claims.list_claims()
     assert [find_attempt_owner(claims, attempt) for attempt in (1, 2, 5)] == ["earlier", "mine", "mine"]
 

@@ -10,7 +10,7 @@ from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
-from tests.support.projects import write_files
+from tests.support.stored_versions import store_update
 from tests.unit.cli.fake_api import TINY
 from tests.unit.cli.projects import STORE, Project, project
 
@@ -68,9 +68,9 @@ def test_refusal_creates_nothing(project: Project, earlier: Any, options: str, s
     assert message in str(project.run(f"{options} -- python train.py").exception) and not project.list_writes()
 
 
-def test_job_without_a_checkpoint_directory_is_continued_from_its_outputs(project: Project, earlier: Any) -> None:
-    earlier["spec"]["checkpoint"] = STORE | {"run": "x/empty"}
-    message = str(project.run("--resume tiny --checkpoint-directory out -- python train.py").exception)
-    assert "download tiny ../tiny" in message and "--data ../tiny:previous" in message
-    write_files(project.root.parent / "tiny", {"out/state.json": "{}"})
-    assert "/workspace/previous" in project.run("--dry-run -o yaml --data ../tiny:previous -- python train.py").stdout
+def test_job_without_a_checkpoint_is_continued_from_its_files(project: Project, earlier: Any) -> None:
+    earlier["spec"]["checkpoint"] = STORE | {"run": "x/files"}
+    store_update(CheckpointRepository(project.store, "runs/x/files", compatibility_key="", job_uid="old"), {"a": b"1"})
+    project.monkeypatch.setattr("deepseekjob.project.continuation.run_in_pod", copy := Mock(return_value=0))
+    assert "starts with the files" in project.run("-d --name fixed --resume tiny -- python train.py").stderr
+    assert copy.called and project.list_writes()[0][1]["spec"]["checkpoint"] == {"run": "x/fixed"}

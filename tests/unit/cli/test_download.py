@@ -18,6 +18,7 @@ from ciuic_store.__main__ import main as run_store_command
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.local_files import write_files
 from ciuic_store.locations import StoredFile
+from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_archive import RunArchive, RunSummary
 from ciuic_store.selection import ExportError
 from deepseekjob.cluster import results
@@ -25,6 +26,7 @@ from deepseekjob.cluster.location import RunLocation
 from tests.support import ROOT
 from tests.support.checkpoint_files import read_tree
 from tests.support.projects import write_files as write_project
+from tests.support.stored_versions import store_checkpoint, store_update
 from tests.unit.cli.fake_api import FakeApi, run
 
 GOLDEN = ROOT / "tests/golden"
@@ -41,16 +43,21 @@ def download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Download:
     return lambda *arguments: run(monkeypatch, FakeApi({}), "download", "tiny", "--store=pvc://runs", *arguments)
 
 
-def test_outputs_of_the_last_attempt_replace_nothing_without_force(download: Download, tmp_path: Path) -> None:
-    assert "has no outputs" in str(download().exception)
-    for name, content in {"a9.u/model": "old", "a10.u/model": "new", "a10.u/plots/empty": ""}.items():
-        path = tmp_path / "store/x/tiny/outputs" / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(content)
-    assert download("--attempt=9").stdout == "Downloaded the outputs of attempt 9 to tiny: 1 file, 3 B.\n"
+def test_newest_files_replace_nothing_without_force(download: Download, tmp_path: Path) -> None:
+    assert "has no files" in str(download().exception)
+    store = DirectoryStore(StoreConfig(bucket="", prefix="", directory=str(tmp_path / "store")))
+    repository = CheckpointRepository(store, "x/tiny", compatibility_key="", job_uid="u")
+    store_update(repository, {"model": b"old"}, attempt=9)
+    repository.archive.put_run_start(10)
+    assert "add --attempt 9" in str(download().exception)
+    store_checkpoint(repository, 5, {"deleted": b""}, attempt=10)
+    store_update(repository, {"model": b"new", "plots/empty": b"", "best": "/out/model"}, attempt=10, step=5)
+    assert download("--attempt=9").stdout == "Downloaded the files of attempt 9 to tiny: 1 file, 3 B.\n"
     assert "add --force" in str(download().exception)
     assert read_tree(tmp_path / "tiny") == {"model": b"old"}
     assert download("--force").exit_code == 0
+    assert (tmp_path / "tiny/best").readlink() == Path("model")
+    (tmp_path / "tiny/best").unlink()
     assert read_tree(tmp_path / "tiny") == {"model": b"new", "plots/empty": b""}
 
 

@@ -31,7 +31,7 @@ MISTAKES: list[tuple[str, tuple[str, str] | dict[str, Any]]] = [
     ("submit train.py", ("There is no command 'submit'", "run -f FILE")),
     ("run -f train.py", ("train.py is a script", "run -- python train.py")),
     ("run -- python train.py large.bin", ("the project has 2 GiB", "--data")),
-    ("download tiny", ("s3://bucket/runs/cli-rec/tiny has no outputs", "--checkpoint latest")),
+    ("download tiny", ("s3://bucket/runs/cli-rec/tiny has no files", "checkpoint directory")),
     ("run --gpus H100:8 -- python train.py", ("--gpus is 'H100:8'", "--gpus 8. To choose the type, add --class")),
     ("run --gpus-per-node 8 -- python train.py", {"ranksPerNode": 8}),
     ("run --time 1-12:30:00 -- python train.py", {"runPolicy": {"activeDeadlineSeconds": 131400}}),

@@ -12,6 +12,8 @@ from ciuic_api.wire.messages import Owner
 from ciuic_cli.commands.delete import _print_plan
 from ciuic_store.backends.factory import open_store
 from ciuic_store.claims import ClaimLog
+from ciuic_store.repository import RESULTS_LISTING
+from ciuic_store.results import RESULTS_RECORD
 from ciuic_store.run_archive import RunArchive, RunSummary
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.purge import plan_purge, purge_run
@@ -44,7 +46,7 @@ class Folder:
         assert ClaimLog(self.store, PREFIX).claim(owner, f"uid-{attempt - 1}") is None
         self.add_summary(uid, attempt, attempt=attempt, **fields)
         self.add_checkpoint(uid, attempt)
-        self.put(f"outputs/a{attempt}.{uid}/model.pt", f"mirror/{attempt}.{uid}/0.json", f"logs/attempt-{attempt}/a")
+        self.put(f"mirror/{attempt}.{uid}/0.json", f"logs/attempt-{attempt}/a")
 
     def list_paths(self) -> set[str]:
         return {entry.key.removeprefix(f"{PREFIX}/") for entry in self.store.list(f"{PREFIX}/")}
@@ -66,10 +68,21 @@ def folder(tmp_path: Path) -> Folder:
 
 
 def test_foreign_files_stay(folder: Folder) -> None:
-    foreign = {"code/train.py", "logs/slurm.out", "outputs/old/model.pt", "export/model.safetensors", "archive/a.tar"}
+    foreign = {"code/train.py", "logs/slurm.out", "results/old/model.pt", "export/model.safetensors", "archive/a.tar"}
     folder.put(*foreign)
     folder.add_job(1, spec=EXPORTS)
     assert folder.purge() == foreign
+
+
+def test_results_and_copied_updates_go_with_their_job(folder: Folder) -> None:
+    folder.put("mirror/0.fork/0.final.json", "chunks/0/0.a0.source.ab12", "results/notes.txt")
+    folder.add_job(1)
+    folder.put("results/model.pt", f"results/{RESULTS_LISTING}")
+    folder.store.put(f"{PREFIX}/{RESULTS_RECORD}", b'{"job_uid": "uid-1", "names": ["model.pt"]}')
+    earlier = folder.list_paths()
+    folder.add_job(2)
+    assert folder.purge() == earlier
+    assert folder.purge() == {"results/notes.txt"}
 
 
 def test_earlier_job_is_left_as_it_was(folder: Folder, capsys: pytest.CaptureFixture[str]) -> None:

@@ -3,7 +3,9 @@
 import math
 from dataclasses import replace
 
+from ciuic.protocol.units import format_bytes
 from ciuic_api.launchers import LaunchMode
+from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import State, Success
@@ -43,6 +45,8 @@ from . import last_upload
 
 RECORD_TIMEOUT_SECONDS = 300.0
 """A job whose results are safe keeps its pods for at most this long to record its completion in the store."""
+PUBLICATION_LIMIT_SECONDS = 1200.0
+"""While the copy of its results to plain files advances, it keeps them for up to this long."""
 EXIT_TIMEOUT_SECONDS = 30.0
 """An agent has this long to exit after its job finishes. Then its pod is deleted."""
 SIDECAR_SECONDS = 3.0
@@ -175,13 +179,60 @@ def complete_job(world: World) -> Plan | None:
         if (fault := _check_final_checkpoint(world)) is not None:
             return restart_or_fail(world, update_status(world.job.status, success=None), fault)
         success = success.model_copy(update={"uploaded_at": timestamp(world.now)})
-    if not world.job.has_store or last_upload.is_completion_recorded(world):
+    if not world.job.has_store:
         return _mark_complete(world, success.message)
-    is_in_time = seconds_since(success.uploaded_at, world.now) < RECORD_TIMEOUT_SECONDS
-    if is_in_time and last_upload.can_record_completion(world):
+    waited_seconds = seconds_since(success.uploaded_at, world.now)
+    if _awaits_publication(world, waited_seconds):
+        return _wait_for_store(world, success, "The results are in the store. Copying them to plain files.")
+    if last_upload.is_completion_recorded(world):
+        return _mark_complete(world, success.message)
+    if waited_seconds < RECORD_TIMEOUT_SECONDS and last_upload.can_record_completion(world):
         return _wait_for_store(world, success, "The results are in the store. Recording that the run has completed.")
     note = "Pod 0 did not record the completion in the store, so a new job with this name may resume this run."
     return _mark_complete(world, join_sentences(success.message, note))
+
+
+def _awaits_publication(world: World, waited_seconds: float) -> bool:
+    """Return whether pod 0 is copying the results, and may go on. A job that must free its nodes gets less time."""
+    publication = last_upload.get_publication(world)
+    if publication is None or publication.is_done or not last_upload.is_first_pod_available(world):
+        return False
+    must_stop = world.job.spec.run_policy.suspend or get_remaining_seconds(world) < 0
+    limit_seconds = RECORD_TIMEOUT_SECONDS if must_stop else PUBLICATION_LIMIT_SECONDS
+    return waited_seconds < limit_seconds and publication.idle_seconds < RECORD_TIMEOUT_SECONDS
+
+
+def _describe_results(world: World) -> str:
+    publication = last_upload.get_publication(world)
+    if publication is None:
+        return ""
+    text = ""
+    if publication.uri:
+        text = f" The results are in {publication.uri} as plain files."
+    if publication.omitted_save_bytes:
+        text += (
+            f" The newest save ({format_bytes(publication.omitted_save_bytes)}) is too large to be copied with the"
+            f" results; `kubectl deepseek checkpoints export {world.job.name} DESTINATION` copies it."
+        )
+    return text
+
+
+def _check_publication(world: World) -> Notice | None:
+    if not world.job.has_store or world.job.capabilities.has_managed_loop:
+        return None
+    publication = last_upload.get_publication(world)
+    if publication is None and last_upload.is_completion_recorded(world):
+        return None
+    if publication is None or not publication.is_done:
+        return Notice("Pod 0 did not finish copying the results to plain files.")
+    if publication.error:
+        return Notice(join_sentences(f"The results were not copied to plain files: {publication.error}"))
+    if publication.omitted_files:
+        return Notice(
+            f"The plain results lack {format_count(publication.omitted_files, 'file')}, such as"
+            f" {publication.omitted_example}. There are too many files, or their names are invalid or in use."
+        )
+    return None
 
 
 def _find_success(world: World) -> Success | None:
@@ -264,6 +315,8 @@ def _mark_complete(world: World, message: str) -> Plan:
     if (saved := find_saved_checkpoint(world.job, status)) is not None:
         position = f"number {saved.step}" if status.counts_saves else f"at step {saved.step}"
         message += f" The last checkpoint is {position}."
+    message += _describe_results(world)
+    status = set_warning(world, status, Reason.RESULTS_NOT_PUBLISHED, _check_publication(world))
     return make_plan(world, status, State.COMPLETE, Reason.COMPLETED, message, urgent=True)
 
 

@@ -6,7 +6,7 @@ files are in the store, and the usual rules then run the job again. See docs/des
 """
 
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.messages import AgentState, Report
+from ciuic_api.wire.messages import AgentState, Publication, Report
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, find_lost_pods, is_silent
 from ciuic_operator.model.status import seconds_since, update_status
 from ciuic_operator.model.world import Agent, Pod, World
@@ -69,10 +69,19 @@ def is_completing(world: World) -> bool:
 
 def can_record_completion(world: World) -> bool:
     """Return whether slot 0 may still have to write to the store that the run has completed, and is there to do it."""
-    if not world.job.has_store or 0 in _find_lost_slots(world) or _is_unreachable(world, 0):
+    if not world.job.has_store or not is_first_pod_available(world):
         return False
     agent = _get_agent(world, 0)
     return agent is None or agent.report.must_record_completion
+
+
+def is_first_pod_available(world: World) -> bool:
+    return 0 not in _find_lost_slots(world) and not _is_unreachable(world, 0)
+
+
+def get_publication(world: World) -> Publication | None:
+    agent = _get_agent(world, 0)
+    return None if agent is None else agent.report.publication
 
 
 def is_completion_recorded(world: World) -> bool:

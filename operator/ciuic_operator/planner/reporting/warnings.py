@@ -12,7 +12,7 @@ agents detect needs nothing here, because `_check_agent_warning` shows it.
 
 Some warnings have no detector here, because they belong to a decision: `progress` sets CheckpointStale, `hang` sets
 NoProgress, `waits` sets WaitOverdue, `startup` sets SettingsChanged and RunNotContinued, `completion` sets
-NothingToTrain and ExitedWithoutTraining, and `unmanaged` sets Unmanaged.
+NothingToTrain, ExitedWithoutTraining and ResultsNotPublished, and `unmanaged` sets Unmanaged.
 """
 
 from collections.abc import Callable, Iterator, Set

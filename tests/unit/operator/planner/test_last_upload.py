@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from ciuic_api.status.job import JobStatus, State
-from ciuic_api.wire.messages import Report, UploadState
+from ciuic_api.wire.messages import Publication, Report, UploadState
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
-from ciuic_operator.planner.lifecycle.completion import RECORD_TIMEOUT_SECONDS
+from ciuic_operator.planner.lifecycle.completion import PUBLICATION_LIMIT_SECONDS, RECORD_TIMEOUT_SECONDS
 from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS
 from tests.support.builders import KINDS, NOW, exited_report, job, pod, status, world
 
@@ -43,6 +43,34 @@ def test_job_says_if_its_completion_cannot_be_recorded(reports: tuple[Report, ..
     result = plan(plan(status(), UPLOADED, PEER).status, *reports, seconds=seconds)
     assert result.status.state is State.COMPLETE
     assert "did not record the completion" in result.message
+
+
+def publish(publication: Publication, seconds: float = 0, **fields: Any) -> Plan:
+    report = exited_report(0, 0, uploads_done=True, publication=publication)
+    return plan(plan(status(), UPLOADED, PEER).status, report, PEER, seconds=seconds, **fields)
+
+
+def test_job_waits_while_its_results_are_copied_and_says_where_they_are() -> None:
+    assert publish(Publication(), PUBLICATION_LIMIT_SECONDS - 1).status.state is State.RUNNING
+    result = publish(Publication(is_done=True, uri="s3://bucket/run/results/", omitted_save_bytes=2**40))
+    assert result.status.state is State.COMPLETE and not result.status.warnings
+    assert "s3://bucket/run/results/" in result.message and "checkpoints export" in result.message
+
+
+@pytest.mark.parametrize(
+    ("publication", "seconds", "suspend"),
+    [
+        (Publication(), PUBLICATION_LIMIT_SECONDS, False),
+        (Publication(), RECORD_TIMEOUT_SECONDS, True),
+        (Publication(idle_seconds=RECORD_TIMEOUT_SECONDS), RECORD_TIMEOUT_SECONDS, False),
+        (Publication(is_done=True, error="the bucket is full"), 0, False),
+        (Publication(is_done=True, omitted_files=2, omitted_example="'a'"), 0, False),
+    ],
+)
+def test_failed_copy_of_the_results_only_warns(publication: Publication, seconds: float, suspend: bool) -> None:
+    result = publish(publication, seconds, runPolicy={"suspend": suspend}).status
+    assert result.state is State.COMPLETE
+    assert [warning.reason for warning in result.warnings] == ["ResultsNotPublished"]
 
 
 def test_loss_of_a_pod_matters_only_before_its_upload_has_ended() -> None:

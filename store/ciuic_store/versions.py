@@ -1,0 +1,229 @@
+"""Opens the newest version of a script's directories, and merges the parts of all pods into one directory.
+
+Anything that can write to the store chooses the indexes, so the names in a merged directory are not trusted.
+"""
+
+import posixpath
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
+from ciuic_store.backends.base import ObjectNotFoundError
+from ciuic_store.locations import Location, StoredFile
+from ciuic_store.manifest import DamagedCheckpointError, Manifest
+from ciuic_store.parts import CheckpointPart, FileEntry
+from ciuic_store.repository import CheckpointRepository, UpdateKey
+from ciuic_store.selection import ExportError
+
+
+@dataclass
+class Version:
+    parts: dict[int, Location] = field(default_factory=dict)
+    """The newest index of each pod, by slot. It is empty if the script has stored nothing."""
+    attempt: int = 0
+    """The last attempt that has contributed a part."""
+    chunks: Mapping[str, int] = field(default_factory=dict)
+    """The size in bytes of each chunk in the store."""
+    problems: list[str] = field(default_factory=list)
+    """Names each newer index that is damaged, so that an older one has taken its place."""
+
+
+class VersionFile(NamedTuple):
+    """A file or symbolic link of a merged directory."""
+
+    name: str
+    location: Location
+    stored_name: str
+    """The file has this name in the index of `location`."""
+    link: str = ""
+
+    @property
+    def entry(self) -> FileEntry:
+        return self.location.part.files[self.stored_name]
+
+    @property
+    def size_bytes(self) -> int:
+        return self.entry.version.size_bytes
+
+    def as_stored_file(self) -> StoredFile:
+        return StoredFile(self.name, self.size_bytes, partial(self.location.read_file, self.stored_name), self.link)
+
+
+def open_newest_version(
+    run: CheckpointRepository,
+    attempt: int | None = None,
+    is_needed: Callable[[], bool] = lambda: True,
+    max_files: int = sys.maxsize,
+) -> Version:
+    """Open the newest version of the current run, or of the run to which `attempt` belongs.
+
+    Each pod contributes its update if that is newer than the script's newest own checkpoint, and else its part of that
+    checkpoint. Raises DamagedCheckpointError, StoreError, or ExportError if the indexes list more than `max_files`.
+    """
+    attempts = _find_run_attempts(run.archive.list_run_starts(), attempt)
+    version = Version()
+    manifest = find_own_checkpoint(run, _list_lineage(run, attempts), version.problems)
+    updates: dict[int, list[UpdateKey]] = {}
+    for update in run.list_updates():
+        if update.attempt in attempts:
+            updates.setdefault(update.slot, []).append(update)
+    version.chunks = run.list_chunks()
+    reader = run.open_reader(manifest, is_needed) if manifest else None
+
+    writers = {}
+    file_count = 0
+    for slot in sorted({*updates, *range(manifest.world_size if manifest else 0)}):
+        if found := _open_newer_update(run, updates.get(slot, ()), manifest, version, is_needed):
+            writers[slot], version.parts[slot] = found
+        elif reader is not None and slot < reader.manifest.world_size:
+            writers[slot] = reader.manifest.checkpoint.attempt
+            version.parts[slot] = Location(reader, slot)
+        else:
+            continue
+        file_count += len(version.parts[slot].part.files)
+        if file_count > max_files:
+            raise ExportError(f"the pods have stored more than {max_files:,} files")
+    if writers:  # After a change of the job's size, the parts of the earlier size are outdated.
+        newest = max(writers, key=writers.__getitem__)
+        nodes = version.parts[newest].part.nodes
+        version.attempt = writers[newest]
+        version.parts = {slot: location for slot, location in version.parts.items() if location.part.nodes == nodes}
+    return version
+
+
+def _find_run_attempts(starts: Sequence[int], attempt: int | None) -> range:
+    if attempt is None:
+        return range(max(starts, default=0), sys.maxsize)
+    first = max((start for start in starts if start <= attempt), default=0)
+    return range(first, min((start for start in starts if start > attempt), default=sys.maxsize))
+
+
+def _list_lineage(run: CheckpointRepository, attempts: range) -> list[CheckpointId]:
+    committed = [checkpoint for checkpoint in run.list_checkpoints() if checkpoint.attempt in attempts]
+    links = [link for link in run.list_attempts() if link.attempt in attempts]
+    writers = [checkpoint.attempt for checkpoint in committed] + [link.attempt for link in links]
+    return filter_by_lineage(committed, max(writers, default=0), links)
+
+
+def find_own_checkpoint(
+    run: CheckpointRepository, newest_first: Iterable[CheckpointId], problems: list[str]
+) -> Manifest | None:
+    """Return the first checkpoint that a script has saved itself. Damaged ones before it are added to `problems`."""
+    for checkpoint in newest_first:
+        try:
+            manifest = run.get_manifest(checkpoint)
+        except ObjectNotFoundError:
+            continue  # Retention has deleted it since the listing.
+        except DamagedCheckpointError as error:
+            problems.append(f"checkpoint {checkpoint} is damaged: {error}")
+            continue
+        if not manifest.has_files:
+            return None
+        if not manifest.is_automatic:
+            return manifest
+    return None
+
+
+def _open_newer_update(
+    run: CheckpointRepository,
+    newest_first: Sequence[UpdateKey],
+    manifest: Manifest | None,
+    version: Version,
+    is_needed: Callable[[], bool],
+) -> tuple[int, Location] | None:
+    """Return the attempt and the index of a pod's last update, unless the checkpoint is newer."""
+    for update in newest_first:
+        if update.attempt < newest_first[0].attempt:
+            break  # The later attempt has deleted the chunks that it no longer needed.
+        try:
+            location = run.read_update(update, is_needed)
+            if not _follows(update, location.part, manifest):
+                continue
+            for chunk, size_bytes in location.part.list_chunks().items():
+                if version.chunks.get(chunk, -1) < size_bytes:
+                    raise DamagedCheckpointError(f"its chunk {chunk!r:.100} is missing or too short")
+            return update.attempt, location
+        except (DamagedCheckpointError, ObjectNotFoundError) as error:
+            version.problems.append(f"the last version of pod {update.slot} is damaged: {error}")
+    return None
+
+
+def _follows(update: UpdateKey, part: CheckpointPart, manifest: Manifest | None) -> bool:
+    """A final update is newer than all checkpoints of its attempt, even if its own was never committed."""
+    if manifest is None or part.token == manifest.shards[0].token:
+        return True
+    return update.is_final and update.attempt >= manifest.checkpoint.attempt
+
+
+def merge_parts(version: Version) -> list[VersionFile]:
+    """Return the files of all pods, named relative to the working directory or else the checkpoint directory.
+
+    The first pod that has a name keeps it. If `log.txt` differs in pod 1, that file becomes `pod-1/log.txt`.
+    """
+    volumes: dict[int, dict[str, VersionFile]] = {}
+    for slot, location in sorted(version.parts.items()):
+        part = location.part
+        for name, entry in part.files.items():
+            path = part.get_path(name)
+            files = volumes.setdefault(min(part.slots) if _is_shared(part, path) else slot, {})
+            if path not in files or entry.version.modified_ns > files[path].entry.version.modified_ns:
+                files[path] = VersionFile(_shorten(part, path), location, name)
+
+    merged: dict[str, VersionFile] = {}
+    differing = []
+    for slot, files in sorted(volumes.items()):
+        for file in _name_files(files):
+            first = merged.setdefault(file.name, file)
+            if _summarize_content(first) != _summarize_content(file):
+                differing.append((slot, file))
+    for slot, file in differing:
+        name = file.name
+        while name in merged:  # The script may have a directory with such a name, too.
+            name = f"pod-{slot}/{name}"
+        merged[name] = file._replace(name=name)
+    return list(merged.values())
+
+
+def _name_files(files: Mapping[str, VersionFile]) -> list[VersionFile]:
+    """Give the files of one volume, which are indexed by their paths, distinct names and matching link targets."""
+    named: dict[str, VersionFile] = {}
+    for path, file in sorted(files.items(), key=lambda item: not _is_within(item[0], item[1].location.part.workspace)):
+        name = file.name
+        if name in named:  # A file of the working directory keeps the short name.
+            name = path.lstrip("/")
+        while name in named:
+            name = f"_/{name}"
+        named[name] = file._replace(name=name, link=_relocate_link(file, name))
+    return list(named.values())
+
+
+def _relocate_link(file: VersionFile, name: str) -> str:
+    """Return a link's target. An absolute one, such as `/out/step-5`, becomes relative if it is in the version."""
+    part = file.location.part
+    link = file.entry.version.link
+    if not link.startswith("/") or not (_is_within(link, part.workspace) or _is_within(link, part.root)):
+        return link
+    return posixpath.relpath(f"/{_shorten(part, link)}", posixpath.dirname(f"/{name}"))
+
+
+def _summarize_content(file: VersionFile) -> tuple[object, ...]:
+    return file.size_bytes, file.entry.crc32s, file.link
+
+
+def _is_shared(part: CheckpointPart, path: str) -> bool:
+    is_in_own_workspace = _is_within(path, part.workspace) and not _is_within(path, part.root)
+    return len(part.slots) > 1 and not is_in_own_workspace
+
+
+def _shorten(part: CheckpointPart, path: str) -> str:
+    for directory in (part.workspace, part.root):
+        if _is_within(path, directory):
+            return path.removeprefix(f"{directory}/")
+    return path.lstrip("/")
+
+
+def _is_within(path: str, directory: str) -> bool:
+    return bool(directory) and path.startswith(f"{directory}/")

@@ -1,0 +1,225 @@
+"""Tests that downloads, forks and published results all have the newest version of a script's directories."""
+
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store import results
+from ciuic_store.__main__ import main
+from ciuic_store.backends.base import StoreFullError
+from ciuic_store.backends.directory import DirectoryStore
+from ciuic_store.parts import NO_CHECKPOINT, SaveKind, SaveRecord
+from ciuic_store.repository import RESULTS_LISTING, CheckpointRepository
+from ciuic_store.results import Publisher, Selection
+from ciuic_store.selection import ExportError, list_current_checkpoints
+from ciuic_store.versions import open_newest_version
+from tests.support.checkpoint_files import read_tree
+from tests.support.processes.runs import owner
+from tests.support.stored_versions import Files, read_newest_files, store_checkpoint, store_update
+
+
+def open_store(base: Path) -> DirectoryStore:
+    return DirectoryStore(StoreConfig(bucket="store", prefix="run", directory=str(base), concurrency=1))
+
+
+def open_run(base: Path, name: str = "run", uid: str = "job") -> CheckpointRepository:
+    return CheckpointRepository(open_store(base), name, compatibility_key="", job_uid=uid)
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CheckpointRepository:
+    monkeypatch.setattr("os.fsync", lambda descriptor: None)
+    return open_run(tmp_path)
+
+
+def test_each_pod_gives_what_is_newest(run: CheckpointRepository) -> None:
+    assert read_newest_files(run) == {}
+    store_update(run, {"early": b"0"}, slot=2, nodes=4, is_final=False)
+    assert read_newest_files(run) == {"early": b"0"}
+    store_checkpoint(run, 10, *({f"rank-{slot}": b"10", "deleted": b""} for slot in range(4)))
+    store_checkpoint(run, 15, {"automatic": b""}, is_automatic=True)
+    store_update(run, {"rank-0": b"update"}, step=10, nodes=4, is_final=False)
+    store_update(run, {"rank-1": b"update"}, slot=1, step=10, nodes=4, is_final=False)
+    store_update(run, {"rank-1": b"final, not committed"}, slot=1, step=20, nodes=4)
+    store_update(run, {"rank-3": b"not committed"}, slot=3, step=20, nodes=4, is_final=False)
+    expected = {"rank-0": b"update", "rank-1": b"final, not committed", "rank-2": b"10", "rank-3": b"10"}
+    assert read_newest_files(run) == {**expected, "deleted": b""}
+    store_checkpoint(run, 30, {"rank-0": b"30"}, {"rank-1": b"30"}, attempt=2)
+    assert read_newest_files(run) == {"rank-0": b"30", "rank-1": b"30"}
+    store_update(run, {"alone": b""}, attempt=3, step=40)
+    assert read_newest_files(run) == {"alone": b""}
+
+
+def test_earlier_run_is_read_only_on_request(run: CheckpointRepository) -> None:
+    store_checkpoint(run, 10, {"model": b"old"})
+    store_update(run, {"model": b"first"}, attempt=2, step=20)
+    run.archive.put_run_start(3)
+    assert read_newest_files(run) == {}
+    store_update(run, {"model": b"second"}, attempt=3)
+    assert (read_newest_files(run), read_newest_files(run, 1)) == ({"model": b"second"}, {"model": b"first"})
+
+
+@pytest.mark.parametrize("index", [b"{", b'{"files": {"../x": {}}}', None])
+def test_damaged_final_update_gives_way_and_is_named(
+    run: CheckpointRepository, tmp_path: Path, index: bytes | None
+) -> None:
+    store_update(run, {"model": b"final"})
+    if index is None:
+        run.delete_chunks(run.list_chunks())
+    else:
+        (tmp_path / "run/mirror/1.job/0.final.json").write_bytes(index)
+    store_update(run, {"model": b"earlier"}, is_final=False)
+    assert read_newest_files(run) == {"model": b"earlier"}
+    assert "pod 0 is damaged" in open_newest_version(run).problems[0]
+    with pytest.raises(ExportError, match="damaged"):
+        publish(tmp_path)
+
+
+def test_names_are_short_and_only_differing_files_are_apart(run: CheckpointRepository) -> None:
+    common: Files = {"/workspace/config": b"same", "latest": "/out/step-5", "a/up": "../latest", "/other/x": b"x"}
+    first = {"/workspace/log": b"0", "log": b"in root", "/workspace/pod-1/log": b"own", "step-5/0": b"0"}
+    store_update(run, {**common, **first}, nodes=2, workspace="/workspace")
+    store_update(run, {**common, "/workspace/log": b"1", "step-5/1": b"1"}, slot=1, nodes=2, workspace="/workspace")
+    assert read_newest_files(run) == {
+        "config": b"same",
+        "latest": "step-5",
+        "a/up": "../latest",
+        "other/x": b"x",
+        "log": b"0",
+        "out/log": b"in root",
+        "pod-1/log": b"own",
+        "pod-1/pod-1/log": b"1",
+        "step-5/0": b"0",
+        "step-5/1": b"1",
+    }
+
+
+def test_shared_volume_has_one_file_of_each_name(run: CheckpointRepository) -> None:
+    for slot in (0, 1):
+        files = {"log": bytes([slot]), "/workspace/own": bytes([slot])}
+        store_update(run, files, slot=slot, nodes=2, slots=(0, 1), workspace="/workspace")
+    version = open_newest_version(run)
+    times = [version.parts[slot].part.files["log"].version.modified_ns for slot in (0, 1)]
+    newest = times.index(max(times))
+    assert read_newest_files(run) == {"log": bytes([newest]), "own": b"\0", "pod-1/own": b"\1"}
+
+
+@pytest.mark.parametrize("step", [0, 10])
+@pytest.mark.parametrize("has_automatic_save", [False, True])
+def test_pods_of_a_fork_find_the_updates(
+    run: CheckpointRepository, tmp_path: Path, step: int, has_automatic_save: bool
+) -> None:
+    if step:
+        store_checkpoint(run, step, {"save": b"0"}, {"save": b"1"})
+    if has_automatic_save:
+        store_checkpoint(run, 15, {"automatic": b"0"}, {"automatic": b"1"}, is_automatic=True)
+    token = "10.a1" if step else NO_CHECKPOINT
+    for slot in (0, 1):
+        store_update(run, {"log": b"pod %d" % slot}, attempt=7, slot=slot, step=step, nodes=2, token=token)
+    main(["fork", str(tmp_path / "run"), str(tmp_path / "fork")])
+    fork = open_run(tmp_path, "fork", "new")
+    assert list_current_checkpoints(fork) == list_current_checkpoints(run)
+    assert bool(fork.list_attempts()) == bool(fork.list_checkpoints())  # Otherwise the job fails: CheckpointsLost.
+    assert fork.claim(owner(fork.highest_attempt() + 1, "new"), "") is None
+    for slot in (0, 1):
+        update = fork.open_update(slot, token, 0, lambda: True)
+        assert update is not None and b"".join(update.read_file("log")) == b"pod %d" % slot
+    assert read_newest_files(fork) == read_newest_files(run)
+    assert not any(".a7." in chunk for chunk in fork.list_chunks())
+
+
+def test_fork_of_a_step_has_no_later_files(run: CheckpointRepository, tmp_path: Path) -> None:
+    store_update(run, {"stale": b"x"})
+    main(["fork", str(tmp_path / "run"), str(tmp_path / "fork")])
+    store_checkpoint(run, 10, {"save": b"10"})
+    store_update(run, {"later": b""}, step=10)
+    main(["fork", str(tmp_path / "run"), str(tmp_path / "fork"), "--checkpoint=10"])
+    fork = open_run(tmp_path, "fork")
+    assert read_newest_files(fork) == {"save": b"10"} and not fork.list_updates()
+
+
+def publish(base: Path, on_progress: Callable[[], None] = lambda: None) -> Selection:
+    return Publisher(open_run(base), open_store(base), "run", "job", on_progress).publish()
+
+
+def read_results(base: Path) -> dict[str, bytes]:
+    files = dict(read_tree(base / "run/results"))
+    assert json.loads(files.pop(RESULTS_LISTING))["files"].items() <= {(name, len(files[name])) for name in files}
+    return files
+
+
+@pytest.mark.parametrize("max_save_bytes", [2, 1])
+def test_results_have_only_the_newest_save(
+    run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_save_bytes: int
+) -> None:
+    monkeypatch.setattr(results, "MAX_SAVE_BYTES", max_save_bytes)
+    saves = {name: SaveRecord(SaveKind.DECLARED, CheckpointId(1, 1), 0) for name in ("step-1.pt", "step-2", "step-3")}
+    others = {"step-20.txt": b"", "final/model": os.urandom(2**20 + 1)}
+    files: Files = {
+        "step-1.pt": b"1",
+        "step-2/a/b": b"2",
+        "step-3/a": b"33",
+        "best": "final/model",
+        "out": "/etc/passwd",
+    }
+    store_update(run, {**files, **others}, saves=saves, name="step-3")
+    selection = publish(tmp_path)
+    expected = {**others, "best": others["final/model"]}
+    if max_save_bytes == 2:
+        expected["step-3/a"] = b"33"
+    assert read_results(tmp_path) == expected
+    assert selection.omitted_save_bytes == (0 if max_save_bytes == 2 else 2)
+
+
+def test_later_success_replaces_only_what_was_published_even_after_interruptions(
+    run: CheckpointRepository, tmp_path: Path
+) -> None:
+    run.put_file("results/notes", b"mine")
+    store_update(run, {"notes": b"script", "model": b"1", "old": b"1"})
+    assert publish(tmp_path).omitted_files == ["notes"]
+    store_update(run, {"model": b"2", "old/new": b"2"}, attempt=2)
+    for writes in range(2, 8):
+        remaining = iter(range(writes - 1))
+
+        def fail_later() -> None:
+            if next(remaining, None) is None:  # noqa: B023
+                raise StoreFullError("full")
+
+        with pytest.raises(StoreFullError):
+            publish(tmp_path, fail_later)
+        if run.find_results():
+            assert read_results(tmp_path)["model"] == b"2"
+        publish(tmp_path)
+        assert read_results(tmp_path) == {"notes": b"mine", "model": b"2", "old/new": b"2"}
+
+
+def test_many_files_take_a_bounded_number_of_requests(
+    run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(results, "MAX_OBJECTS", 66)
+    store_update(run, {f"a/{number:03d}": b"x" for number in range(300)} | {"z/model": b"m", "z/config": b"c"})
+    reads = []
+    read = DirectoryStore._read_range
+    monkeypatch.setattr(DirectoryStore, "_read_range", lambda *arguments: reads.append(1) or read(*arguments))  # type: ignore[func-returns-value]
+    assert len(publish(tmp_path).omitted_files) == 236
+    assert {"z/model", "z/config"} < read_results(tmp_path).keys() and len(reads) <= 4
+
+
+def test_hostile_names_stay_below_the_prefix(run: CheckpointRepository, tmp_path: Path) -> None:
+    victim = Path(run.put_file("victim", b"kept").replace("pvc://store", str(tmp_path)))
+    run.put_file(results.RESULTS_RECORD, b'{"names": ["../victim"]}')
+    store_update(run, {"a//b": b"", "\x1b": b"", RESULTS_LISTING: b"", "model": b"m"})
+    assert len(publish(tmp_path).omitted_files) == 3
+    assert read_results(tmp_path) == {"model": b"m"} and victim.exists()
+
+
+def test_job_that_has_lost_its_run_publishes_nothing(run: CheckpointRepository, tmp_path: Path) -> None:
+    store_update(run, {"model": b"m"})
+    open_run(tmp_path, uid="other").claim(owner(2, "other"), "")
+    with pytest.raises(ExportError, match="taken over"):
+        publish(tmp_path)
