@@ -1,4 +1,6 @@
-"""Keeps the caches of Hugging Face, Triton and Inductor on the volume of `spec.cache`. See docs/design/scripts.md.
+"""Manages the volume of `spec.cache`, which other jobs may share. See docs/design/scripts.md.
+
+It has the caches of Hugging Face, Triton and Inductor, and the built-in trainer's snapshots that do not fit in memory.
 
 Lifecycle
 ---------
@@ -7,24 +9,27 @@ Lifecycle
 2. A parent that imports before the pod has a slot writes to the other ones as ordinary directories.
 3. Before the ranks start, `attach` replaces those with links into the directory of the job and the slot, and locks
    that.
-4. `evict` deletes such directories that no pod has locked.
+4. `evict` deletes such directories that no pod has locked, and the snapshots that killed pods have left behind.
 
 Invariants
 ----------
 - No variable is set, so a program that chooses another directory is not affected, and Hugging Face's token stays in the
   pod.
+- A deletion follows no link, and removes only directories with our names. Another job may plant a link at any time.
 - An error here never fails an attempt. All calls block.
 """
 
 import fcntl
+import hashlib
 import logging
 import os
 import pwd
 import re
 import shutil
+import stat
 import time
-from collections.abc import Mapping, Set
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Set
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ciuic_agent.automatic_saves.space import count_used_bytes
@@ -34,6 +39,10 @@ logger = logging.getLogger(__name__)
 
 MAX_UNUSED_SECONDS = 7 * 24 * 3600
 MAX_UNUSED_DISK_FRACTION = 0.1
+ABANDONED_SECONDS = 3600
+"""A pod holds no lock while its container restarts, so snapshots must also be this old before another pod deletes
+them."""
+SNAPSHOTS = "snapshots"
 BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -57,8 +66,8 @@ def find_default_directories(environ: Mapping[str, str]) -> dict[str, Path]:
     }
 
 
-class LibraryCaches:
-    """The links from this container into the cache volume. Without a call of `prepare`, it does nothing."""
+class CacheVolume:
+    """This pod's directories on the cache volume. Without a call of `prepare`, it makes no links."""
 
     def __init__(self, config: AgentConfig, environ: Mapping[str, str]) -> None:
         self._job_uid = config.job_uid
@@ -70,6 +79,9 @@ class LibraryCaches:
         self._links: dict[str, Path] = {}
         """The default directory of each cache that belongs to one job and slot."""
         self._lock: int | None = None
+        self._incarnation = config.incarnation
+        self._node = hashlib.sha256(environ.get("CIUIC_NODE_NAME", "").encode()).hexdigest()[:8]
+        self._snapshot_lock: int | None = None
 
     def prepare(self, mount_points: Set[str]) -> None:
         """Choose the caches to keep. Call this before any process of the job runs, and only inside its container."""
@@ -98,9 +110,7 @@ class LibraryCaches:
         try:
             # The libraries do not sync their files, so a power loss can leave empty ones that fail every attempt.
             directory = self._root / f"{self._job_uid}-pod-{slot}-boot-{BOOT_ID_FILE.read_text()[:8]}"
-            _create_own_directory(self._root, mode=0o700)
-            _create_own_directory(directory)
-            lock = _lock_directory(directory, fcntl.LOCK_SH)
+            lock = self._claim(directory.name)
         except OSError as error:
             logger.warning("compiled kernels and processed datasets are not kept in spec.cache: %s", error)
             return
@@ -119,22 +129,64 @@ class LibraryCaches:
             os.close(self._lock)
             self._lock = None
 
+    def claim_snapshot_directory(self) -> Path:
+        """Make room for this pod's snapshots, and return a directory that is locked until the agent exits.
+
+        Raises OSError.
+        """
+        name = f"{self._job_uid}-snapshots-{self._incarnation}-node-{self._node}"
+        self._snapshot_lock = self._claim(name)
+        with suppress(OSError), self._open_root() as root:
+            self._evict_snapshots(root)
+        return self._root / name / SNAPSHOTS
+
+    def delete_own_snapshots(self) -> None:
+        if self._snapshot_lock is not None:
+            shutil.rmtree(SNAPSHOTS, ignore_errors=True, dir_fd=self._snapshot_lock)
+
     def evict(self) -> None:
-        """Delete the unused directories that are too old, or that do not fit into the limit after the newer ones."""
-        if self._lock is None:
-            return
-        with suppress(OSError):
-            remaining_bytes = MAX_UNUSED_DISK_FRACTION * shutil.disk_usage(self._root).total
-            paths = [path for path in self._root.iterdir() if re.fullmatch(r".+-pod-\d+-boot-\w{8}", path.name)]
-            for used_at, path in sorted(((path.lstat().st_mtime, path) for path in paths), reverse=True):
-                with suppress(OSError):
-                    # A pod must be able to take the directory while it is measured.
-                    os.close(_lock_directory(path, fcntl.LOCK_EX))
-                    is_recent = time.time() - used_at < MAX_UNUSED_SECONDS
-                    if is_recent and (size_bytes := count_used_bytes(path)) <= remaining_bytes:
-                        remaining_bytes -= size_bytes
-                    else:
-                        _delete_unused(path)
+        """Delete the directories that no pod uses or is likely to use."""
+        if self._is_enabled:
+            with suppress(OSError), self._open_root() as root:
+                self._evict_snapshots(root)
+                if self._lock is not None:
+                    self._evict_caches(root)
+
+    def _evict_snapshots(self, root: int) -> None:
+        for _, name in _list_directories(root, r".+-snapshots-\d+-node-\w{8}"):
+            # The volume may be a network mount, on which another node's locks are not visible.
+            max_seconds = ABANDONED_SECONDS if name.endswith(self._node) else MAX_UNUSED_SECONDS
+            with suppress(OSError):
+                if time.time() - _find_last_write(root, name) > max_seconds:
+                    _delete_unused(root, name)
+
+    def _evict_caches(self, root: int) -> None:
+        """Delete the unused caches that are too old, or that do not fit into the limit after the newer ones."""
+        remaining_bytes = MAX_UNUSED_DISK_FRACTION * shutil.disk_usage(self._root).total
+        for used_at, name in _list_directories(root, r".+-pod-\d+-boot-\w{8}"):
+            with suppress(OSError):
+                # A pod must be able to take the directory while it is measured.
+                os.close(_lock_directory(root, name, fcntl.LOCK_EX))
+                is_recent = time.time() - used_at < MAX_UNUSED_SECONDS
+                if is_recent and (size_bytes := count_used_bytes(self._root / name)) <= remaining_bytes:
+                    remaining_bytes -= size_bytes
+                else:
+                    _delete_unused(root, name)
+
+    def _claim(self, name: str) -> int:
+        """Create a directory for this pod, and return the descriptor that locks it. Raises OSError."""
+        _create_own_directory(self._root, mode=0o700)
+        _create_own_directory(self._root / name)
+        with self._open_root() as root:
+            return _lock_directory(root, name, fcntl.LOCK_SH)
+
+    @contextmanager
+    def _open_root(self) -> Iterator[int]:
+        root = os.open(self._root, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        try:
+            yield root
+        finally:
+            os.close(root)
 
 
 def _create_own_directory(path: Path, mode: int = 0o777) -> None:
@@ -160,9 +212,27 @@ def _copy_if_missing(source: str, target: str) -> None:
         Path(shutil.copy2(source, f"{target}.partial")).replace(target)
 
 
-def _lock_directory(path: Path, operation: int) -> int:
+def _list_directories(root: int, pattern: str) -> list[tuple[float, str]]:
+    """Return the modification time and name of each directory that matches, newest first."""
+    found = []
+    for name in os.listdir(root):
+        with suppress(FileNotFoundError):
+            status = os.lstat(name, dir_fd=root)
+            if re.fullmatch(pattern, name) and stat.S_ISDIR(status.st_mode):
+                found.append((status.st_mtime, name))
+    return sorted(found, reverse=True)
+
+
+def _find_last_write(root: int, name: str) -> float:
+    times = [os.lstat(name, dir_fd=root).st_mtime]
+    for _, folders, files, directory in os.fwalk(name, dir_fd=root):
+        times += [os.lstat(entry, dir_fd=directory).st_mtime for entry in (*folders, *files)]
+    return max(times)
+
+
+def _lock_directory(root: int, name: str, operation: int) -> int:
     """Return a descriptor that holds the lock. Raises OSError instead of waiting."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    descriptor = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=root)
     try:
         fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
     except OSError:
@@ -171,10 +241,12 @@ def _lock_directory(path: Path, operation: int) -> int:
     return descriptor
 
 
-def _delete_unused(directory: Path) -> None:
-    lock = _lock_directory(directory, fcntl.LOCK_EX)
+def _delete_unused(root: int, name: str) -> None:
+    lock = _lock_directory(root, name, fcntl.LOCK_EX)
     try:
         # If the deletion is interrupted, no pod finds half of a cache.
-        shutil.rmtree(directory.rename(directory.with_name(f"deleted-{directory.name}")), ignore_errors=True)
+        deleted = f"deleted-{name}"
+        os.rename(name, deleted, src_dir_fd=root, dst_dir_fd=root)
+        shutil.rmtree(deleted, ignore_errors=True, dir_fd=root)
     finally:
         os.close(lock)

@@ -7,7 +7,6 @@ import random
 import re
 import shutil
 import socket
-import time
 import uuid
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -28,7 +27,7 @@ from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.interpreter import activate_packages, build_python_path, find_trainer_python
 from ciuic_agent.ranks import shell
-from ciuic_agent.ranks.caches import LibraryCaches
+from ciuic_agent.ranks.caches import CacheVolume
 from ciuic_api.names import SPARE
 from ciuic_api.training.snapshot_layout import MIN_BUFFERS, SnapshotSpace, choose_snapshot_layout
 from ciuic_api.wire.agent_config import CACHE_ENV, DISK_PATH, REDACT_ENV_PREFIX, STORE_KEYS_ENV, AgentConfig
@@ -37,7 +36,7 @@ from ciuic_api.wire.lineage import Attempt, derive_run_id
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import Variable
 from ciuic_store.buffer_tier import BufferTier
-from ciuic_store.snapshots.disk import claim_directory, delete_abandoned, measure_disk_room
+from ciuic_store.snapshots.disk import measure_disk_room
 from ciuic_store.snapshots.memory_tier import BYPASSED, REPLICAS, MemoryTierFull, delete_tiers
 
 logger = logging.getLogger(__name__)
@@ -116,7 +115,7 @@ class Launcher:
         """The directory of the memory tier, which holds the in-memory checkpoints."""
         self.disk_dir = memory_dir.with_name(Path(DISK_PATH).name)
         self.scratch_dir = scratch_dir
-        self.caches = LibraryCaches(config, environ)
+        self.caches = CacheVolume(config, environ)
         self.socket_path = scratch_dir / "messages.sock"
         self.log_dir = scratch_dir / "logs"
         self.trackers = [kind for kind in (config.training or {}).get("trackers", []) if kind != "JsonStdout"]
@@ -145,14 +144,9 @@ class Launcher:
         config = self._config
         if self.disk_dir.is_dir():
             self._snapshot_disk_dir = self.disk_dir / "snapshots"
-        if config.has_cache_disk and (cache := self._environ.get(CACHE_ENV)):
-            # The path may be a network mount, on which another node's locks are not visible.
-            node = self._environ.get("CIUIC_NODE_NAME", "node")
-            own = Path(cache, f"ciuic-snapshots-{os.getuid()}", node, f"{config.job_uid}-{config.incarnation}")
+        if config.has_cache_disk and self._environ.get(CACHE_ENV):
             try:
-                claim_directory(own)
-                delete_abandoned(own.parent, time.time())
-                self._snapshot_disk_dir = own / "snapshots"
+                self._snapshot_disk_dir = self.caches.claim_snapshot_directory()
                 self._snapshot_limit_bytes = 0
             except OSError as error:
                 logger.warning("snapshots cannot use spec.cache: %s", error)
@@ -164,8 +158,8 @@ class Launcher:
 
     def free_snapshot_disk(self) -> None:
         """Delete the snapshots on disk. This blocks."""
-        if self._snapshot_disk_dir is not None:
-            shutil.rmtree(self._snapshot_disk_dir, ignore_errors=True)
+        shutil.rmtree(self.disk_dir / "snapshots", ignore_errors=True)
+        self.caches.delete_own_snapshots()
 
     @property
     def address(self) -> str:

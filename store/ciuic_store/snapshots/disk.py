@@ -1,7 +1,5 @@
-"""The directory that holds a pod's snapshot buffers if they do not fit in memory."""
+"""Measures the disk that holds a pod's snapshot buffers if they do not fit in memory."""
 
-import fcntl
-import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
@@ -11,9 +9,6 @@ from ciuic_api.training.snapshot_layout import SHARD_OVERHEAD_BYTES
 DISK_MARGIN_FRACTION = 0.2
 """Snapshots leave this share of the disk free. The kubelet evicts pods when less than 15% of the node's disk is
 free."""
-ABANDONED_SECONDS = 3600
-"""A pod holds no lock while its container restarts, so snapshots must also be this old before another pod deletes
-them."""
 
 
 def measure_disk_room(directory: Path | None, limit_bytes: int, reserved_bytes: int = 0) -> int:
@@ -31,28 +26,3 @@ def measure_disk_room(directory: Path | None, limit_bytes: int, reserved_bytes: 
     if limit_bytes:
         return min(room_bytes, max(0, limit_bytes - reserved_bytes))
     return room_bytes
-
-
-def claim_directory(directory: Path) -> int:
-    """Create a pod's directory on a disk that outlives pods, and return the descriptor that locks it.
-
-    Raises OSError.
-    """
-    directory.mkdir(0o700, parents=True, exist_ok=True)
-    descriptor = os.open(directory, os.O_RDONLY)
-    fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    return descriptor
-
-
-def delete_abandoned(parent: Path, now: float) -> None:
-    """Delete the directories that killed pods have left behind. `now` is a Unix time."""
-    for directory in parent.iterdir():
-        with suppress(OSError):
-            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                written_at = max(path.lstat().st_mtime for path in (directory, *directory.rglob("*")))
-                if now - written_at > ABANDONED_SECONDS:
-                    shutil.rmtree(directory)
-            finally:
-                os.close(descriptor)

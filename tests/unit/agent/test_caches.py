@@ -17,9 +17,9 @@ KERNEL = ".triton/cache/key/kernel"
 KEPT = {MODEL, KERNEL, ".cache/huggingface/datasets/table", "torchinductor_me/graph"}
 
 
-def start_pod(home: Path, slot: int | None = 0, mounts: tuple[Path, ...] = (), **config: Any) -> caches.LibraryCaches:
+def start_pod(home: Path, slot: int | None = 0, mounts: tuple[Path, ...] = (), **config: Any) -> caches.CacheVolume:
     environ = {CACHE_ENV: str(home.with_name("volume")), "HOME": str(home), "TMPDIR": str(home), "USER": "me"}
-    pod = caches.LibraryCaches(agent_config(**config), environ)
+    pod = caches.CacheVolume(agent_config(**config), environ)
     pod.prepare({"/", "/tmp", *map(str, mounts)})
     if slot is not None:
         pod.attach(slot)
@@ -100,3 +100,16 @@ def test_eviction_spares_used_and_recent_directories(tmp_path: Path, monkeypatch
     monkeypatch.setattr(caches, "MAX_UNUSED_DISK_FRACTION", 180_000 / shutil.disk_usage(tmp_path).total)
     pods[0].evict()
     assert [slot for slot in range(4) if list_files(tmp_path / str(slot))] == [0, 3]
+
+
+def test_any_job_evicts_abandoned_snapshots(tmp_path: Path) -> None:
+    pod = start_pod(tmp_path / "home")
+    own = pod.claim_snapshot_directory().parent
+    dead = own.with_name(f"dead-{own.name}")
+    of_another_node = own.with_name(f"{own.name[:-8]}00000000")
+    foreign = own.with_name("notes")
+    for directory in (own, dead, of_another_node, foreign):
+        directory.mkdir(exist_ok=True)
+        os.utime(directory, (0, directory.stat().st_mtime - 2 * caches.ABANDONED_SECONDS))
+    start_pod(tmp_path / "other", slot=None).evict()
+    assert own.exists() and of_another_node.exists() and foreign.exists() and not dead.exists()

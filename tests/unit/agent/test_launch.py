@@ -229,8 +229,9 @@ def test_snapshots_use_the_cache_disk_and_only_those_of_dead_pods_are_deleted(tm
     download(tier)
     file = tier.list_buffer_files()[0].resolve()
     assert file.is_relative_to(tmp_path / "cache")
-    (dead := file.parents[2] / "dead-pod").mkdir()
-    (restarting := file.parents[2] / "restarting-pod/snapshots").mkdir(parents=True)
+    own = file.parents[1]
+    (dead := own.with_name(f"dead-{own.name}")).mkdir()
+    (restarting := own.with_name(f"restarting-{own.name}") / "snapshots").mkdir(parents=True)
     for path in file.parents[2].rglob("*"):
         os.utime(path, (0, 0))
     (restarting / "buffer").touch()
@@ -239,3 +240,24 @@ def test_snapshots_use_the_cache_disk_and_only_those_of_dead_pods_are_deleted(tm
     launcher.free_snapshot_disk()
     assert not file.exists()
     download(create_trainer_launcher(tmp_path, **fields).get_tiers(0)[0])
+
+
+@pytest.mark.parametrize("planted", ["root", "own directory", "other directory"])
+def test_cleanup_of_the_cache_disk_follows_no_link(tmp_path: Path, planted: str) -> None:
+    launcher = create_trainer_launcher(tmp_path, has_cache_disk=True)
+    (own,) = tmp_path.glob("cache/*/*")
+    victim = tmp_path / "data"
+    for name in ("snapshots", f"dead-{own.name}"):
+        (victim / name).mkdir(parents=True)
+        (victim / name / "file").touch()
+    paths = set(victim.rglob("*"))
+    for path in (victim, *paths):
+        os.utime(path, (0, 0))
+    link = {"root": own.parent, "own directory": own, "other directory": own.with_name(f"dead-{own.name}")}[planted]
+    if link.exists():
+        link.rename(tmp_path / "moved")
+    link.symlink_to(victim)
+    for pod in (launcher, create_trainer_launcher(tmp_path, has_cache_disk=True)):
+        pod.caches.evict()
+        pod.free_snapshot_disk()
+    assert set(victim.rglob("*")) == paths
