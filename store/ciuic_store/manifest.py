@@ -20,7 +20,7 @@ class DamagedCheckpointError(Exception):
 
 
 class UnsupportedVersion(Exception):
-    """The manifest has an unknown format version.
+    """The manifest has an unknown format version or an unknown field.
 
     The checkpoint is not damaged, so it must not be skipped or deleted.
     """
@@ -136,6 +136,8 @@ def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
                 f" {MANIFEST_VERSION}; use the image that wrote it, or choose another checkpoint.run"
             )
         manifest = convert_strictly(stored, Manifest)
+    except UnknownFieldsError as error:
+        raise UnsupportedVersion(describe_newer_format(f"checkpoint {checkpoint}", error)) from error
     except msgspec.DecodeError as error:
         raise DamagedCheckpointError(f"its manifest cannot be read: {error}") from error
     if manifest.checkpoint != checkpoint or any(shard.checkpoint != checkpoint for shard in manifest.shards):
@@ -147,6 +149,14 @@ def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
     if any(len(shard.crc32s) != shard.find_blocks(0, shard.size_bytes).stop for shard in manifest.shards):
         raise DamagedCheckpointError("its manifest does not have every block's checksum")
     return manifest
+
+
+def describe_newer_format(subject: str, error: Exception) -> str:
+    detail = "".join(filter(str.isprintable, str(error)[:200]))  # It quotes the store.
+    return (
+        f"{subject} was written by a newer version of DeepSeekJob ({detail}); use the image or plugin of that version,"
+        " or choose another checkpoint.run"
+    )
 
 
 def merge_attempts(recorded: Iterable[Attempt], from_operator: Iterable[Attempt]) -> list[Attempt]:
@@ -200,25 +210,33 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """The job and its verified `training.export.path`. A restart with the same values does not check the path again."""
 
 
+class UnknownFieldsError(msgspec.ValidationError):
+    """A record is valid, except that it has additional fields. Formats change only by addition, so it is newer."""
+
+
 def convert_strictly(stored: object, struct_type: type[Stored]) -> Stored:
     """Convert stored JSON values to `struct_type` without falling back to field defaults.
 
     Raises msgspec.ValidationError if a field at any depth is missing, unknown or of the wrong type.
     """
     value = msgspec.convert(stored, struct_type)
-    _require_same_fields(stored, msgspec.to_builtins(value), "$")
+    missing: list[str] = []
+    unknown: list[str] = []
+    _compare_fields(stored, msgspec.to_builtins(value), "$", missing, unknown)
+    if missing:
+        raise msgspec.ValidationError(", ".join(missing[:1] + unknown[:1]))
+    if unknown:
+        raise UnknownFieldsError(unknown[0])
     return value
 
 
-def _require_same_fields(stored: Any, expected: Any, path: str) -> None:
+def _compare_fields(stored: Any, expected: Any, path: str, missing: list[str], unknown: list[str]) -> None:
     if isinstance(expected, dict):
-        problems = [f"missing field `{path}.{name}`" for name in expected if name not in stored]
-        problems += [f"unknown field `{path}.{name}`" for name in stored if name not in expected]
-        if problems:
-            raise msgspec.ValidationError(", ".join(problems))
-        for name, value in expected.items():
-            _require_same_fields(stored[name], value, f"{path}.{name}")
+        missing += [f"missing field `{path}.{name}`" for name in expected if name not in stored]
+        unknown += [f"unknown field `{path}.{name}`" for name in stored if name not in expected]
+        for name in filter(stored.__contains__, expected):
+            _compare_fields(stored[name], expected[name], f"{path}.{name}", missing, unknown)
     elif isinstance(expected, list | tuple):
         for index, item in enumerate(expected):
             if isinstance(item, dict):
-                _require_same_fields(stored[index], item, f"{path}[{index}]")
+                _compare_fields(stored[index], item, f"{path}[{index}]", missing, unknown)

@@ -23,8 +23,9 @@ import msgspec
 
 from ciuic.ipc.checkpoint_directory import Digest, TrainingStage
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_store.backends.base import StoreRejectedError
 from ciuic_store.backends.transfers import MemoryReader
-from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, list_blocks
+from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, describe_newer_format, list_blocks
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import ShardObject
 from ciuic_store.volume_watch import watch_volume
@@ -112,14 +113,14 @@ class FileRole(enum.IntEnum):
 
 
 class Extent(NamedTuple):
-    """A piece of a file in the store. All but the last piece of a file consist of whole blocks."""
+    """A piece of a file in the store. Each begins with a block, except within the last block of a file that grows."""
 
     chunk: str
     offset: int
     size_bytes: int
 
 
-class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True):
+class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     version: FileVersion
     role: FileRole = FileRole.OTHER
     step: int = NO_STEP
@@ -161,7 +162,7 @@ class SaveRecord(NamedTuple):
     """Whether retention must spare its checkpoint for as long as the framework keeps the save."""
 
 
-class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """The files that one pod contributes to a checkpoint.
 
     Paths are relative to `root`. Those in the directories of earlier stages or elsewhere in `workspace` are absolute.
@@ -256,15 +257,30 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         return ShardObject(record, MemoryReader(index))
 
 
+class _PartOutline(msgspec.Struct):
+    """The fields that the index of every version has."""
+
+    checkpoint: CheckpointId
+    token: str
+    files: dict[str, msgspec.Raw]
+
+
 def decode_part(index: bytes) -> CheckpointPart:
     """Parse an index.
 
-    Raises DamagedCheckpointError for one that no agent writes, since others may write to the store.
+    Raises DamagedCheckpointError for one that no agent writes, since others may write to the store. Raises
+    StoreRejectedError for one with an unknown field or value, because both ignoring that and going back to an older
+    version could restore the wrong files.
     """
     try:
         part = msgspec.json.decode(index, type=CheckpointPart)
     except (ValueError, msgspec.DecodeError) as error:
-        raise DamagedCheckpointError(f"its file index cannot be read: {error}") from error
+        try:
+            outline = msgspec.json.decode(index, type=_PartOutline)
+        except (ValueError, msgspec.DecodeError):
+            raise DamagedCheckpointError(f"its file index cannot be read: {error}") from error
+        subject = f"the list of files at step {outline.checkpoint.step}"
+        raise StoreRejectedError(describe_newer_format(subject, error)) from error
     for name in (part.name, *part.files, *part.saves, *part.kept):
         if ".." in Path(name).parts:
             raise DamagedCheckpointError(f"its file {name} is outside the checkpoint")
