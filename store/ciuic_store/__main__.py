@@ -56,7 +56,7 @@ def verify_checkpoints(options: argparse.Namespace) -> None:
             run.check_present(manifest)
             reader = run.open_reader(manifest)
             size_bytes = sum(
-                len(chunk) for shard in manifest.shards for chunk in reader.read_original(shard.rank).chunks
+                len(chunk) for shard in manifest.shards for chunk in reader.read_original(shard.rank).read(0)
             )
             if manifest.has_files:
                 size_bytes += _verify_files(reader)

@@ -1,7 +1,7 @@
 """The snapshot buffers of one rank of the built-in trainer, as the `PartTier` that the agent uses."""
 
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.transfers import MemoryReader
@@ -10,7 +10,7 @@ from ciuic_store.shards import ShardReader, ShardStream
 from ciuic_store.snapshots.memory_tier import (
     MemoryTier,
     MemoryTierError,
-    ShardCorrupt,
+    Reservation,
     SnapshotHeader,
     SnapshotNotFoundError,
 )
@@ -32,30 +32,33 @@ class BufferTier(MemoryTier):
         """A snapshot has only one checksum, so it is verified as a whole while it is written."""
         record = reader.manifest.shards[0]
         ranges = [(reader.key(0), block) for block in list_blocks(record.size_bytes, reader.request_bytes)]
-        with closing(reader.download(ranges)) as blocks:
-            content = ShardStream(record.size_bytes, (memoryview(block) for block in blocks))
-            try:
-                self.write_stream(record.checkpoint, content, persist=persist, crc32=record.crc32)
-            except ShardCorrupt as error:
-                raise DamagedCheckpointError(f"the shard from {reader.place} was overwritten or is corrupt") from error
-
-    def write_stream(
-        self, checkpoint: CheckpointId, content: ShardStream, *, persist: bool = False, crc32: int | None = None
-    ) -> None:
-        """Write a shard to a free buffer. Raises the errors of the stream, MemoryTierError or OSError."""
-        size_bytes, chunks = content
-        with closing(chunks):
-            self.prepare(size_bytes, ranks=1)
-            is_written = self.write(
-                checkpoint,
-                persist=persist,
-                chunks=chunks,
-                size_bytes=size_bytes,
-                expected_crc32=crc32,
-                may_replace_pending=True,
+        with self._reserve_for_download(record.size_bytes) as buffer, closing(reader.download(ranges)) as blocks:
+            crc32 = self._fill(
+                buffer, record.checkpoint, record.size_bytes, lambda _: map(memoryview, blocks), may_continue=False
             )
-        if not is_written:
+            if crc32 != record.crc32:
+                raise DamagedCheckpointError(f"the shard from {reader.place} was overwritten or is corrupt")
+            self.commit(buffer, record.checkpoint, persist=persist, size_bytes=record.size_bytes, crc32=crc32)
+
+    def write_stream(self, checkpoint: CheckpointId, content: ShardStream) -> None:
+        """Write a shard from the store to a free buffer. After an error, another call continues where this one ended.
+
+        Raises the errors of the stream, MemoryTierError or OSError.
+        """
+        with self._reserve_for_download(content.size_bytes) as buffer, ExitStack() as stack:
+
+            def read(start: int) -> Iterator[memoryview]:
+                return stack.enter_context(closing(content.read(start)))
+
+            crc32 = self._fill(buffer, checkpoint, content.size_bytes, read, may_continue=True)
+            self.commit(buffer, checkpoint, persist=False, size_bytes=content.size_bytes, crc32=crc32)
+
+    def _reserve_for_download(self, size_bytes: int) -> Reservation:
+        self.prepare(size_bytes, ranks=1)
+        reservation = self.reserve(persist=True)  # A download may replace a snapshot that awaits its upload.
+        if reservation is None:
             raise BuffersBusyError(f"all snapshot buffers of rank {self._rank} are in use")
+        return reservation
 
     @contextmanager
     def open_shard(self, checkpoint: CheckpointId, is_needed: Callable[[], bool]) -> Iterator[ShardObject]:

@@ -4,8 +4,10 @@ A `Location` is one pod's part in one place. A `Fetcher` tries the locations of 
 blocks that it has written, so an interrupted download continues.
 """
 
+import bisect
+import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -37,7 +39,7 @@ class Location:
         if part is None:
             if not reader.manifest.has_files:
                 raise DamagedCheckpointError("it was not saved from a checkpoint directory")
-            part = decode_part(b"".join(reader.read_original(rank).chunks))
+            part = decode_part(b"".join(reader.read_original(rank).read(0)))
             if (part.checkpoint, part.nodes) != (reader.manifest.checkpoint, reader.manifest.shards[rank].world_size):
                 raise DamagedCheckpointError("its file index belongs to another checkpoint")
         self.part = part
@@ -50,44 +52,69 @@ class Location:
 
     def read(self, blocks: Sequence[Block]) -> Iterator[memoryview]:
         """Yield the verified bytes of each block. Neighbors share one request."""
+        places = [self._locate(block) for block in blocks]
+        pieces = self._download([piece for place in places for piece in place])
+        for block, place in zip(blocks, places, strict=True):
+            data = [next(pieces) for _ in place]
+            yield self._verify(block, place, data[0] if len(data) == 1 else b"".join(data))
+        next(pieces, None)  # This ends the transfer.
+
+    def _download(self, pieces: Sequence[tuple[str, range]]) -> Iterator[memoryview]:
         requests: list[tuple[str, range]] = []
-        members: list[list[Block]] = []
-        for block in blocks:
-            key, span = self._locate(block)
+        members: list[list[range]] = []
+        for key, span in pieces:
             last_key, last = requests[-1] if requests else ("", span)
             if (key, span.start) == (last_key, last.stop) and len(last) + len(span) <= self._reader.request_bytes:
                 requests[-1] = key, range(last.start, span.stop)
-                members[-1].append(block)
+                members[-1].append(span)
             else:
                 requests.append((key, span))
-                members.append([block])
-        for group, data in zip(members, self._reader.download(requests), strict=True):
+                members.append([span])
+        for spans, data in zip(members, self._reader.download(requests), strict=True):
             rest = memoryview(data)
-            for block in group:
-                yield self._verify(block, rest[: len(block.span)])
-                rest = rest[len(block.span) :]
+            for span in spans:
+                yield rest[: len(span)]
+                rest = rest[len(span) :]
 
-    def read_file(self, name: str) -> Iterator[memoryview]:
-        return self.read([Block(name, span) for span in list_blocks(self.part.files[name].version.size_bytes)])
+    def read_file(self, name: str, start: int = 0) -> Iterator[memoryview]:
+        """Yield a file from the block that begins at `start`."""
+        spans = list_blocks(self.part.files[name].version.size_bytes)
+        return self.read([Block(name, span) for span in spans[start // BLOCK_BYTES :]])
 
-    def _locate(self, block: Block) -> tuple[str, range]:
+    def _locate(self, block: Block) -> list[tuple[str, range]]:
+        """Return the byte ranges of objects that make up a block. Only the last block of a log has several."""
         reader = self._reader
-        start = block.span.start
         if reader.chunk_key is None:
-            start += self._offsets[block.name]
-            return reader.key(self._rank), range(start, start + len(block.span))
-        for chunk, offset, size_bytes in self.part.files[block.name].extents:
-            if start < size_bytes:
-                return reader.chunk_key(chunk), range(offset + start, offset + start + len(block.span))
-            start -= size_bytes
-        raise DamagedCheckpointError(f"its file {block.name} is incomplete")
+            start = self._offsets[block.name] + block.span.start
+            return [(reader.key(self._rank), range(start, start + len(block.span)))]
+        extents = self.part.files[block.name].extents
+        starts = self._extent_starts.get(block.name, (0,))
+        pieces = []
+        for number in range(bisect.bisect_right(starts, block.span.start) - 1, len(extents)):
+            if starts[number] >= block.span.stop:
+                break
+            chunk, offset, size_bytes = extents[number]
+            wanted = slice(max(0, block.span.start - starts[number]), block.span.stop - starts[number])
+            pieces.append((reader.chunk_key(chunk), range(offset, offset + size_bytes)[wanted]))
+        if sum(len(span) for _, span in pieces) != len(block.span):
+            raise DamagedCheckpointError(f"its file {block.name} is incomplete")
+        return pieces
 
-    def _verify(self, block: Block, data: memoryview) -> memoryview:
+    @cached_property
+    def _extent_starts(self) -> dict[str, Sequence[int]]:
+        """The offset in its file of each extent, for the files that have several."""
+        return {
+            name: list(itertools.accumulate((extent.size_bytes for extent in entry.extents), initial=0))
+            for name, entry in self.part.files.items()
+            if len(entry.extents) > 1
+        }
+
+    def _verify(self, block: Block, place: Sequence[tuple[str, range]], data: bytes | memoryview) -> memoryview:
         """A file that was never uploaded has no checksums. Its pod checks its version after each read instead."""
         crc32s = self.part.files[block.name].crc32s
         number = block.span.start // BLOCK_BYTES
         crc32 = crc32s[number] if number < len(crc32s) else None
-        return self._reader.verify(f"its file {block.name}", self._locate(block), data, crc32)
+        return self._reader.verify(f"its file {block.name}", place, data, crc32)
 
 
 def _is_stored_whole(entry: FileEntry) -> bool:
@@ -205,8 +232,18 @@ class StoredFile(NamedTuple):
 
     name: str
     size_bytes: int
-    read: Callable[[], Iterable[bytes | memoryview]]
+    read: Callable[[int], Iterable[bytes | memoryview]]
+    """Yields the content from an offset, which is a multiple of BLOCK_BYTES, and 0 unless the file has a version."""
     link: str = ""
+    crc32s: tuple[int, ...] = ()
+    """The checksum of each block, if they are known."""
+    etag: str = ""
+    """Without checksums, any text that changes with the content."""
+
+    @property
+    def has_version(self) -> bool:
+        """Whether a later download can tell that the content is the same, and can therefore continue this one."""
+        return bool(self.crc32s or self.etag)
 
 
 def list_saved_files(reader: ShardReader, least_kind: SaveKind = SaveKind.FRAMEWORK) -> list[StoredFile]:
@@ -227,7 +264,8 @@ def list_saved_files(reader: ShardReader, least_kind: SaveKind = SaveKind.FRAMEW
         prefix = ""
     files = []
     for name, location in found.items():
-        version = location.part.files[name].version
+        entry = location.part.files[name]
         read = partial(location.read_file, name)
-        files.append(StoredFile(name.removeprefix(prefix).lstrip("/"), version.size_bytes, read, version.link))
+        path = name.removeprefix(prefix).lstrip("/")
+        files.append(StoredFile(path, entry.version.size_bytes, read, entry.version.link, entry.crc32s))
     return files

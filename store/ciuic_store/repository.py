@@ -452,7 +452,8 @@ class CheckpointRepository:
     def put_shard(self, record: ShardRecord, body: RangeReader) -> None:
         """Upload a shard and then its record.
 
-        Any pod may repeat this, even after the commit. The record of an index must already have its checksums.
+        Any pod may repeat this, even after the commit. The record of an index must already have its checksums. After
+        an outage, this continues the interrupted upload.
         """
         if self._is_inherited(record.checkpoint):
             return
@@ -462,7 +463,7 @@ class CheckpointRepository:
         key = self._key("steps", name, record.object_name)
         reader = ChecksumReader(body)
         try:
-            self._store.upload(key, reader)
+            self._store.upload(key, reader, f"rank {record.rank}")
         except StoreUnreachableError:  # The upload may have succeeded even though its response was lost.
             if (key, record.size_bytes) not in [(entry.key, entry.size_bytes) for entry in self._store.list(key)]:
                 raise
@@ -482,7 +483,7 @@ class CheckpointRepository:
             else:
                 reader = as_range_reader(io.BytesIO(content))
             reader.is_needed = is_needed
-            self._store.upload(self._key(name), reader)
+            self._store.upload(self._key(name), reader, name.partition("/")[0])
         return self._store.get_uri(self._key(name))
 
     def name_output(self, attempt: int, name: str) -> str:

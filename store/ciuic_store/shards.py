@@ -21,8 +21,8 @@ logger = logging.getLogger(__name__)
 
 class ShardStream(NamedTuple):
     size_bytes: int
-    chunks: Generator[memoryview, None, None]
-    """Yields the shard's verified bytes in order.
+    read: Callable[[int], Generator[memoryview]]
+    """Yields the shard's verified bytes in order, from an offset.
 
     Raises DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError or TransferCanceledError.
     """
@@ -55,8 +55,14 @@ class ShardReader:
     def read_original(self, rank: int) -> ShardStream:
         """Stream a rank's shard exactly as it was written."""
         record = self.manifest.shards[rank]
-        blocks = [_Block(rank, number) for number in range(len(record.crc32s))]
-        return ShardStream(record.size_bytes, self._read(blocks))
+
+        def read(start: int) -> Generator[memoryview]:
+            skipped_bytes = start % record.block_size_bytes
+            for data in self._read([_Block(rank, number) for number in record.find_blocks(start, record.size_bytes)]):
+                yield data[skipped_bytes:]
+                skipped_bytes = 0
+
+        return ShardStream(record.size_bytes, read)
 
     def read_range(self, rank: int, part: range) -> bytes:
         """Return a byte range of a rank's shard, which must be within the shard."""
@@ -77,7 +83,12 @@ class ShardReader:
         headers = headers | more_headers
         cached_blocks = cached_blocks | more_blocks
         shard = build_header(reshard_plan, rank, world_size, headers)
-        return ShardStream(shard.total_bytes, self._assemble(shard.header, reshard_plan.pieces, headers, cached_blocks))
+
+        def read(start: int) -> Generator[memoryview]:
+            pieces = _skip_bytes(reshard_plan.pieces, max(0, start - len(shard.header)))
+            return self._assemble(shard.header[start:], pieces, headers, dict(cached_blocks))
+
+        return ShardStream(shard.total_bytes, read)
 
     def read_header(self, rank: int) -> ShardHeader:
         """Read only the header of a rank's shard. Raises DamagedCheckpointError or ObjectNotFoundError."""
@@ -133,25 +144,38 @@ class ShardReader:
         records = self.manifest.shards
         requests = [(self.key(source), records[source].block_range(number)) for source, number in blocks]
         for (source, number), request, data in zip(blocks, requests, self.download(requests), strict=True):
-            yield self.verify(f"rank-{source:05d}", request, data, records[source].crc32s[number])
+            yield self.verify(f"rank-{source:05d}", [request], data, records[source].crc32s[number])
 
     def download(self, requests: Sequence[tuple[str, range]]) -> Generator[bytes]:
         """Yield byte ranges of objects in order, without verifying them."""
         return self.store.read_ranges(requests, self.is_needed)
 
-    def verify(self, name: str, request: tuple[str, range], data: bytes | memoryview, crc32: int | None) -> memoryview:
-        """Return the intact bytes of a downloaded block. Without `crc32`, only its size is checked."""
+    def verify(
+        self, name: str, requests: Sequence[tuple[str, range]], data: bytes | memoryview, crc32: int | None
+    ) -> memoryview:
+        """Return the intact bytes of the block that `requests` have read. Without `crc32`, only its size is checked."""
+        size_bytes = sum(len(span) for _, span in requests)
 
         def is_valid(block: bytes | memoryview) -> bool:
-            return len(block) == len(request[1]) and (crc32 is None or checksum.crc32(block) == crc32)
+            return len(block) == size_bytes and (crc32 is None or checksum.crc32(block) == crc32)
 
         if not is_valid(data):
             # Rule out corruption in transit, because a checkpoint reported as damaged is never used again.
-            (data,) = self.download([request])
+            data = b"".join(self.download(requests))
             if not is_valid(data):
                 raise DamagedCheckpointError(f"{name} in {self.place} fails its checksum")
             logger.warning("%s in %s failed its checksum once but was valid when downloaded again", name, self.place)
         return memoryview(data)
+
+
+def _skip_bytes(pieces: Sequence[SourceRange], skipped_bytes: int) -> list[SourceRange]:
+    remaining = []
+    for piece in pieces:
+        cut_bytes = min(skipped_bytes, piece.size_bytes)
+        skipped_bytes -= cut_bytes
+        if cut_bytes < piece.size_bytes:
+            remaining.append(SourceRange(piece.source, piece.start + cut_bytes, piece.size_bytes - cut_bytes))
+    return remaining
 
 
 def _locate_blocks(

@@ -49,7 +49,8 @@ class VersionFile(NamedTuple):
         return self.entry.version.size_bytes
 
     def as_stored_file(self) -> StoredFile:
-        return StoredFile(self.name, self.size_bytes, partial(self.location.read_file, self.stored_name), self.link)
+        read = partial(self.location.read_file, self.stored_name)
+        return StoredFile(self.name, self.size_bytes, read, self.link, self.entry.crc32s)
 
 
 def open_newest_version(

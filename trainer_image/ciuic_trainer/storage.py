@@ -147,7 +147,7 @@ class RemoteFolder:
 
     def upload(self, name: str, path: Path) -> None:
         with path.open("rb") as file:
-            self.wait_for(lambda: self.store.upload(self.prefix + name, file))
+            self.wait_for(lambda: self.store.upload(self.prefix + name, file, self.url))
 
     def delete(self, name: str) -> None:
         self.wait_for(lambda: self.store.delete(self.prefix + name))

@@ -38,7 +38,8 @@ def download_results(
 
     You get the working directory and the checkpoint directory as the command has left them, also after a failure or a
     stop, without unchanged inputs. A running job gives the files that it has written so far, and a fine-tuning job its
-    exported model. Nothing is written outside the destination.
+    exported model. Nothing is written outside the destination. If a download is interrupted, the same command
+    continues it.
     """
     job = Job(cluster_options.connect(), name, run_options.build_settings())
     columns = (progress.BarColumn(), progress.DownloadColumn(binary_units=True), progress.TransferSpeedColumn())

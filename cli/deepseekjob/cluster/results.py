@@ -227,12 +227,15 @@ def _download_version(store: Store, location: RunLocation, attempt: int | None, 
 
 def _list_files(store: Store, prefix: str) -> list[StoredFile]:
     entries = [entry for entry in store.list(prefix) if not entry.key.endswith("/")]  # Some tools mark folders so.
-    return [StoredFile(item.key.removeprefix(prefix), item.size_bytes, partial(_read, store, item)) for item in entries]
+    return [
+        StoredFile(item.key.removeprefix(prefix), item.size_bytes, partial(_read, store, item), etag=item.etag)
+        for item in entries
+    ]
 
 
-def _read(store: Store, entry: ObjectInfo) -> Iterator[bytes]:
+def _read(store: Store, entry: ObjectInfo, offset: int) -> Iterator[bytes]:
     size = entry.size_bytes
-    parts = [(entry.key, range(start, min(start + PART_BYTES, size))) for start in range(0, size, PART_BYTES)]
+    parts = [(entry.key, range(start, min(start + PART_BYTES, size))) for start in range(offset, size, PART_BYTES)]
     return store.read_ranges(parts, lambda: True)
 
 
@@ -261,16 +264,13 @@ def _list_shards(reader: ShardReader, writer: str) -> list[StoredFile]:
 
     def encode(name: str, record: object) -> StoredFile:
         data = msgspec.json.encode(record)
-        return StoredFile(name, len(data), lambda: [data])
-
-    def read_shard(rank: int) -> Iterator[memoryview]:
-        return reader.read_original(rank).chunks
+        return StoredFile(name, len(data), lambda _: [data])
 
     files = [encode(f"manifests/{manifest.checkpoint}.{writer}.json", manifest)]
     for shard in manifest.shards:
         name = f"steps/{manifest.checkpoint}.{writer}/rank-{shard.rank:05d}"
-        read = partial(read_shard, shard.rank)
-        files += [StoredFile(name, shard.size_bytes, read), encode(f"{name}.json", shard)]
+        read = reader.read_original(shard.rank).read
+        files += [StoredFile(name, shard.size_bytes, read, etag=str(shard.crc32s)), encode(f"{name}.json", shard)]
     return files
 
 

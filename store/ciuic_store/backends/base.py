@@ -5,10 +5,10 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Sequence
-from contextlib import closing
-from dataclasses import dataclass
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from datetime import datetime
-from typing import IO, NamedTuple, TypeVar
+from typing import IO, Any, NamedTuple, TypeVar
 
 from ciuic_api.backoff import backoff_seconds
 from ciuic_store.backends.transfers import (
@@ -19,6 +19,7 @@ from ciuic_store.backends.transfers import (
     as_range_reader,
 )
 from ciuic_store.manifest import list_blocks
+from ciuic_store.snapshots import checksum
 
 Result = TypeVar("Result")
 PART_BYTES = 8 * 1024**2
@@ -89,6 +90,32 @@ class CopySource(NamedTuple):
     """Whether these are all bytes of the object."""
 
 
+@dataclass
+class UploadProgress:
+    """What the store has accepted of one object."""
+
+    key: str
+    size_bytes: int
+    may_continue: bool
+    incomplete: IncompleteUpload | None = None
+    """The backend sets this as soon as there is anything to abort."""
+    parts: dict[range, tuple[int, Any]] = field(default_factory=dict)
+    """The CRC-32 of each written part, and the backend's receipt for it. The backend removes the parts that it has
+    lost."""
+
+
+class UploadBody(RangeReader):
+    def __init__(self, source: RangeReader, progress: UploadProgress) -> None:
+        def read(part: range) -> memoryview:
+            try:
+                return source.read_range(part)
+            except OSError as error:
+                raise _SourceReadError(error) from error
+
+        super().__init__(source.size_bytes, read, source.is_needed)
+        self.progress = progress
+
+
 def compute_backoff_seconds(attempts: int) -> float | None:
     """Return the jittered backoff in seconds after `attempts` failed attempts, or None if no attempts remain."""
     if attempts >= PART_ATTEMPTS:
@@ -130,6 +157,8 @@ class Store(ABC):
         self._pool = TransferPool(concurrency)
         self.parts_uploaded = 0
         """Counts all successfully uploaded parts, which shows that a long upload is still making progress."""
+        self._interrupted: dict[str, UploadProgress] = {}
+        """The last interrupted upload of each series, unless it is running again."""
 
     # --- Small objects ---
 
@@ -195,28 +224,46 @@ class Store(ABC):
 
     # --- Large objects ---
 
-    def upload(self, key: str, body: RangeReader | IO[bytes]) -> None:
+    def upload(self, key: str, body: RangeReader | IO[bytes], series: str = "") -> None:
         """Upload a whole seekable file.
 
         If reading it raises an exception, an existing object is left unchanged. That exception is passed on as it is,
         so an OSError always concerns the file and never the store.
+
+        `series` names objects that are uploaded one after the other, such as the shards of one rank. The store keeps
+        the parts of the last one that an outage has interrupted. Repeating that upload reads the whole file again, but
+        sends only the parts that are missing or have changed.
         """
         source = as_range_reader(body)
-
-        def read(part: range) -> memoryview:
-            try:
-                return source.read_range(part)
-            except OSError as error:
-                raise _SourceReadError(error) from error
-
+        progress = UploadProgress(key, source.size_bytes, may_continue=bool(series) and source.size_bytes > PART_BYTES)
+        earlier = self._interrupted.pop(series, None) if progress.may_continue else None
+        if earlier is not None and (earlier.key, earlier.size_bytes) == (key, source.size_bytes):
+            progress = earlier
+            earlier = None
+        kept = None
         try:
-            self._upload(key, RangeReader(source.size_bytes, read, source.is_needed))
+            self._upload(key, UploadBody(source, progress))
+            progress.incomplete = None
         except _SourceReadError as failure:
             raise failure.error from None
+        except (StoreUnreachableError, StoreAuthenticationError):
+            kept = progress if progress.parts else earlier
+            raise
+        finally:
+            unneeded = [item for item in (earlier, progress) if item is not kept]
+            if kept is not None and self._interrupted.setdefault(series, kept) is not kept:
+                unneeded.append(kept)
+            for item in filter(None, unneeded):
+                self._discard(item)
+
+    def _discard(self, progress: UploadProgress) -> None:
+        if progress.incomplete is not None:
+            with suppress(StoreError):  # Retention aborts what an outage leaves behind.
+                self.abort(progress.incomplete)
 
     @abstractmethod
-    def _upload(self, key: str, body: RangeReader) -> None:
-        """Write an object atomically."""
+    def _upload(self, key: str, body: UploadBody) -> None:
+        """Write an object atomically, and continue `body.progress` if the backend can."""
 
     def copy(self, key: str, sources: Sequence[CopySource], on_progress: Callable[[], None]) -> bool:
         """Let the store join pieces of objects into a new one, which appears atomically.
@@ -225,10 +272,14 @@ class Store(ABC):
         """
         return False
 
-    def _write_parts(self, body: RangeReader, write: Callable[[int, int, RequestBody], Result]) -> Sequence[Result]:
-        """Concurrently call `write` with the index, byte offset and content of each part, and return the results."""
+    def _write_parts(self, body: UploadBody, write: Callable[[int, int, RequestBody], Result]) -> Sequence[Result]:
+        """Concurrently call `write` with the index, byte offset and content of each part that the store lacks.
+
+        Returns the results for all parts.
+        """
         weight = max(1, -(-body.size_bytes // (MAX_PARTS * PART_BYTES)))
         part_bytes = weight * PART_BYTES
+        progress = body.progress
         stop = threading.Event()
 
         def is_needed() -> bool:
@@ -238,8 +289,15 @@ class Store(ABC):
             if not is_needed():
                 raise TransferCanceledError
             data = body.read_range(part)
-            result = write(part.start // part_bytes, part.start, RequestBody(data, is_needed))
-            self.parts_uploaded += 1
+            crc32 = checksum.crc32(data) if progress.may_continue else None
+            written = progress.parts.pop(part, None)
+            if written is not None and written[0] == crc32:
+                result: Result = written[1]
+            else:
+                result = write(part.start // part_bytes, part.start, RequestBody(data, is_needed))
+                self.parts_uploaded += 1
+            if crc32 is not None:
+                progress.parts[part] = crc32, result
             return result
 
         return tuple(self._pool.map(write_part, list_blocks(body.size_bytes, part_bytes), weight=weight, stop=stop))

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from stat import S_IMODE, S_ISLNK, S_ISVTX
+from stat import S_IMODE, S_ISLNK, S_ISREG, S_ISVTX
 from typing import IO
 
 from ciuic_api.wire.agent_config import StoreConfig
@@ -29,9 +29,12 @@ from ciuic_store.backends.base import (
     StoreFullError,
     StoreRejectedError,
     StoreUnreachableError,
+    UploadBody,
+    UploadProgress,
     WriteConflictError,
 )
-from ciuic_store.backends.transfers import RangeReader, RequestBody
+from ciuic_store.backends.transfers import RequestBody
+from ciuic_store.snapshots import checksum
 from ciuic_store.volume_watch import watch_volume
 
 PARTIAL_PREFIX = ".ciuic-partial-"
@@ -101,7 +104,7 @@ class DirectoryStore(Store):
 
     # --- Large objects ---
 
-    def _upload(self, key: str, body: RangeReader) -> None:
+    def _upload(self, key: str, body: UploadBody) -> None:
         def write(_: int, offset: int, part: RequestBody) -> None:
             data = part.read()
             with watch_volume(self._run):
@@ -110,7 +113,8 @@ class DirectoryStore(Store):
                     data = data[written:]
                     offset = offset + written
 
-        with self._create(key) as file:
+        with self._create(key, progress=body.progress) as file:
+            _forget_lost_parts(file, body.progress)
             self._write_parts(body, write)
 
     def copy(self, key: str, sources: Sequence[CopySource], on_progress: Callable[[], None]) -> bool:
@@ -248,12 +252,21 @@ class DirectoryStore(Store):
                 yield ObjectInfo(key, stat.st_size, _build_etag(stat), datetime.fromtimestamp(stat.st_mtime, UTC))
 
     @contextmanager
-    def _create(self, key: str, *, new: bool = False) -> Iterator[IO[bytes]]:
-        """Yield a temporary file, and publish it durably under `key` unless the caller raises an exception."""
+    def _create(self, key: str, *, new: bool = False, progress: UploadProgress | None = None) -> Iterator[IO[bytes]]:
+        """Yield a temporary file, and publish it durably under `key` unless the caller raises an exception.
+
+        If `progress` may be continued, it has the temporary file, which then stays after an exception.
+        """
         *parents, name = self._split(key)
         temporary = PARTIAL_PREFIX + uuid.uuid4().hex
+        is_kept = False
+        if progress is not None and progress.may_continue:
+            is_kept = True
+            if progress.incomplete is None:
+                progress.incomplete = IncompleteUpload("/".join((*parents, temporary)), "", datetime.now(UTC))
+            temporary = progress.incomplete.key.rpartition("/")[2]
         with self._translate_errors(key):
-            directory, file = self._create_temporary(parents, temporary)
+            directory, file = self._open_temporary(parents, temporary)
             try:
                 with file:
                     yield file
@@ -263,16 +276,17 @@ class DirectoryStore(Store):
                     os.replace(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
                 _sync_directory(directory)
             finally:
-                with suppress(OSError):
-                    os.unlink(temporary, dir_fd=directory)
+                if not is_kept:
+                    with suppress(OSError):
+                        os.unlink(temporary, dir_fd=directory)
                 os.close(directory)
 
-    def _create_temporary(self, parents: Sequence[str], name: str) -> tuple[int, IO[bytes]]:
-        """Return a descriptor of the directory and the new file. The caller must close both."""
+    def _open_temporary(self, parents: Sequence[str], name: str) -> tuple[int, IO[bytes]]:
+        """Return a descriptor of the directory and the new or existing file. The caller must close both."""
 
         def create() -> tuple[int, IO[bytes]]:
             with self._enter(parents, create=True) as directory:
-                file = open(name, "xb", opener=partial(_open_below, directory))  # noqa: SIM115
+                file = open(name, "r+b", opener=partial(_open_own_file, directory))  # noqa: SIM115
                 return os.dup(directory), file
 
         for _ in range(CREATE_ATTEMPTS):
@@ -333,6 +347,34 @@ def _build_etag(stat: os.stat_result) -> str:
 
 def _open_below(directory: int, name: str, flags: int) -> int:
     return os.open(name, flags | os.O_NOFOLLOW, 0o666, dir_fd=directory)
+
+
+def _open_own_file(directory: int, name: str, flags: int) -> int:
+    """Open or create a temporary file. Whatever another user has put in its place is replaced, and never written."""
+    with suppress(FileExistsError):
+        return _open_below(directory, name, flags | os.O_CREAT | os.O_EXCL)
+    status = os.lstat(name, dir_fd=directory)
+    if S_ISREG(status.st_mode) and status.st_nlink == 1:
+        descriptor = _open_below(directory, name, flags)
+        if os.path.samestat(status, os.fstat(descriptor)):
+            return descriptor
+        os.close(descriptor)
+    os.unlink(name, dir_fd=directory)
+    return _open_below(directory, name, flags | os.O_CREAT | os.O_EXCL)
+
+
+def _forget_lost_parts(file: IO[bytes], progress: UploadProgress) -> None:
+    """Read the parts of an interrupted upload back from the volume, because a failing mount drops accepted writes."""
+    if not progress.parts:
+        return
+    os.fsync(file.fileno())
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    for part, (crc32, _) in list(progress.parts.items()):
+        if checksum.crc32(os.pread(file.fileno(), len(part), part.start)) != crc32:
+            del progress.parts[part]
+    if file.seek(0, os.SEEK_END) > progress.size_bytes:
+        file.truncate(progress.size_bytes)
 
 
 def _open_directory(name: str | Path, parent: int | None) -> int:

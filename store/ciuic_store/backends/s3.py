@@ -1,5 +1,6 @@
 """A blocking S3 client with conditional writes, retried multipart transfers and a small set of error types."""
 
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -33,12 +34,14 @@ from ciuic_store.backends.base import (
     StoreFullError,
     StoreRejectedError,
     StoreUnreachableError,
+    UploadBody,
+    UploadProgress,
     WriteConflictError,
     call_with_retries,
     compute_backoff_seconds,
 )
 from ciuic_store.backends.credentials import create_session
-from ciuic_store.backends.transfers import RangeReader, RequestBody, TransferCanceledError, bypass_socket_wrappers
+from ciuic_store.backends.transfers import RequestBody, TransferCanceledError, bypass_socket_wrappers
 from ciuic_store.redaction import redact
 
 CONNECT_SECONDS = 3
@@ -72,6 +75,8 @@ CREATE_IF_ABSENT_HEADERS = (
 )
 UNSUPPORTED_HEADER_STATUSES = frozenset({304, 400, 403, 404, 405, 501})
 QUOTA_CODES = frozenset({"QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded"})
+LOST_UPLOAD_CODES = frozenset({"NoSuchUpload", "InvalidPart", "InvalidPartOrder", "EntityTooSmall"})
+"""The store no longer has the parts of a multipart upload as they were sent, so it must start over."""
 MAX_ERROR_CHARACTERS = 300
 WRONG_REGION_CODES = frozenset(
     {"PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException"}
@@ -178,7 +183,7 @@ class S3Store(Store):
 
     # --- Large objects ---
 
-    def _upload(self, key: str, body: RangeReader) -> None:
+    def _upload(self, key: str, body: UploadBody) -> None:
         """Upload an object. Each request is signed with a SHA-256 of its content, which the store verifies."""
         try:
             if body.size_bytes > PART_BYTES:
@@ -189,30 +194,42 @@ class S3Store(Store):
         except (ClientError, BotoCoreError, OSError) as error:
             raise self._translate_error(error, key) from error
 
-    def _upload_multipart(self, key: str, body: RangeReader) -> None:
+    def _upload_multipart(self, key: str, body: UploadBody) -> None:
         def write(target: dict[str, str], index: int, _: int, part: RequestBody) -> str:
             return str(self._uploader.upload_part(**target, PartNumber=index + 1, Body=part)["ETag"])
 
-        self._write_multipart(key, lambda target: self._write_parts(body, partial(write, target)))
+        self._write_multipart(body.progress, lambda target: self._write_parts(body, partial(write, target)))
 
-    def _write_multipart(self, key: str, write_parts: Callable[[dict[str, str]], Sequence[str]]) -> None:
-        """`write_parts` gets the arguments that name the upload, and returns the ETags of its parts."""
-        upload_id = self._uploader.create_multipart_upload(Bucket=self.bucket, Key=key)["UploadId"]
-        target = {"Bucket": self.bucket, "Key": key, "UploadId": upload_id}
+    def _write_multipart(
+        self, progress: UploadProgress, write_parts: Callable[[dict[str, str]], Sequence[str]]
+    ) -> None:
+        """`write_parts` gets the arguments that name the upload, and returns the ETags of its parts.
+
+        After an error, the caller must continue or discard the upload.
+        """
+        if progress.incomplete is None:
+            upload_id = self._uploader.create_multipart_upload(Bucket=self.bucket, Key=progress.key)["UploadId"]
+            progress.incomplete = IncompleteUpload(progress.key, upload_id, datetime.now(UTC))
+        target = {"Bucket": self.bucket, "Key": progress.key, "UploadId": progress.incomplete.upload_id}
         try:
             parts = [{"PartNumber": number, "ETag": etag} for number, etag in enumerate(write_parts(target), 1)]
             self._uploader.complete_multipart_upload(**target, MultipartUpload={"Parts": parts})
-        except BaseException:
-            with suppress(StoreError):
-                self._call("abort_multipart_upload", Key=key, UploadId=upload_id)
+            progress.incomplete = None
+        except ClientError as error:
+            if error.response.get("Error", {}).get("Code") in LOST_UPLOAD_CODES:
+                progress.parts.clear()
             raise
 
     def copy(self, key: str, sources: Sequence[CopySource], on_progress: Callable[[], None]) -> bool:
-        are_valid_parts = len(sources) <= MAX_PARTS and all(len(item.span) >= MIN_PART_BYTES for item in sources[:-1])
-        if not self._can_copy or not are_valid_parts:
+        # Only the last part may be small, so the small pieces at the end of a log become one.
+        large = list(itertools.takewhile(lambda item: len(item.span) >= MIN_PART_BYTES, sources))
+        rest = sources[len(large) :]
+        parts = [[source] for source in large] + ([list(rest)] if rest else [])
+        if not self._can_copy or len(parts) > MAX_PARTS or sum(len(item.span) for item in rest) > PART_BYTES:
             return False
+        progress = UploadProgress(key, sum(len(item.span) for item in sources), may_continue=False)
 
-        def copy_part(target: dict[str, str], item: tuple[int, CopySource]) -> str:
+        def copy_part(target: dict[str, str], item: tuple[int, Sequence[CopySource]]) -> str:
             etag = self._copy_part({**target, "PartNumber": item[0]}, item[1])
             on_progress()
             return etag
@@ -224,19 +241,22 @@ class S3Store(Store):
                 if not response.get("CopyObjectResult"):
                     raise KeyError("CopyObjectResult")
             else:
-                items = list(enumerate(sources, 1))
-                self._write_multipart(key, lambda target: list(self._pool.map(partial(copy_part, target), items)))
+                items = list(enumerate(parts, 1))
+                self._write_multipart(progress, lambda target: list(self._pool.map(partial(copy_part, target), items)))
         except (ClientError, KeyError):  # Some stores take the request for an upload, and answer without a result.
             self._can_copy = False
             return False
         except (BotoCoreError, OSError) as error:
             raise self._translate_error(error, key) from error
+        finally:
+            self._discard(progress)
         on_progress()
         return True
 
-    def _copy_part(self, arguments: dict[str, object], source: CopySource) -> str:
-        if not source.is_whole and len(source.span) <= MIN_PART_BYTES:
-            data = self._read_range(source.key, source.span, lambda: True)
+    def _copy_part(self, arguments: dict[str, object], sources: Sequence[CopySource]) -> str:
+        source = sources[0]
+        if len(sources) > 1 or (not source.is_whole and len(source.span) <= MIN_PART_BYTES):
+            data = b"".join(self._read_range(item.key, item.span, lambda: True) for item in sources)
             return str(self._uploader.upload_part(**arguments, Body=data)["ETag"])
         if not source.is_whole:
             arguments["CopySourceRange"] = f"bytes={source.span.start}-{source.span.stop - 1}"

@@ -58,6 +58,9 @@ _UPLOAD_REQUESTED_OFFSET = 1536
 _VERDICT_OFFSET = 2048
 _VERDICT = struct.Struct("<Q?")
 """The attempt for which the payload was last verified, and whether it was intact."""
+_PROGRESS_OFFSET = 2560
+_PROGRESS = struct.Struct("<QQQQI")
+"""The step, attempt and size of an unfinished download, and the number and CRC-32 of the bytes that it has written."""
 _COMMITTED = 0x636F6D6D69747465
 _UPLOAD_FINISHED = 0x736574746C656421
 _UPLOAD_REQUESTED = 0x77616E7465642121
@@ -144,6 +147,18 @@ class Reservation(Buffer):
         os.pwrite(self._descriptor, bytes(HEADER_BYTES - _UPLOAD_FINISHED_OFFSET), _UPLOAD_FINISHED_OFFSET)
         _allocate(self._descriptor, HEADER_BYTES + size_bytes)
 
+    def read_progress(self, checkpoint: CheckpointId, size_bytes: int) -> tuple[int, int]:
+        """Return the number and CRC-32 of the bytes that an interrupted download of this shard has left here."""
+        record = os.pread(self._descriptor, _PROGRESS.size, _PROGRESS_OFFSET).ljust(_PROGRESS.size, b"\0")
+        *shard, written_bytes, crc32 = _PROGRESS.unpack(record)
+        if shard != [checkpoint.step, checkpoint.attempt, size_bytes]:
+            return 0, 0
+        return written_bytes, crc32
+
+    def record_progress(self, checkpoint: CheckpointId, size_bytes: int, written_bytes: int, crc32: int) -> None:
+        record = _PROGRESS.pack(checkpoint.step, checkpoint.attempt, size_bytes, written_bytes, crc32)
+        os.pwrite(self._descriptor, record, _PROGRESS_OFFSET)
+
     def stat(self) -> os.stat_result:
         return os.fstat(self._descriptor)
 
@@ -173,6 +188,8 @@ class Reservation(Buffer):
             header.crc32,
             header.persist,
         )
+        # If this snapshot is found corrupt, the next download must not build on it.
+        os.pwrite(self._descriptor, bytes(_PROGRESS.size), _PROGRESS_OFFSET)
         os.pwrite(self._descriptor, fields + _CRC.pack(checksum.crc32(fields)), 0)
         os.pwrite(self._descriptor, _WORD.pack(_COMMITTED), _COMMIT_OFFSET)
         self.close()
@@ -348,38 +365,48 @@ class MemoryTier:
             buffer.close()
         return chosen
 
-    def write(
-        self,
-        checkpoint: CheckpointId,
-        *,
-        persist: bool,
-        chunks: Iterable[memoryview],
-        size_bytes: int,
-        expected_crc32: int | None = None,
-        may_replace_pending: bool = False,
-    ) -> bool:
+    def write(self, checkpoint: CheckpointId, *, persist: bool, chunks: Iterable[memoryview], size_bytes: int) -> bool:
         """Write chunks that total `size_bytes` without coordinating with other ranks.
 
         Returns False if no buffer is free.
         """
-        reservation = self.reserve(persist=persist or may_replace_pending)
+        reservation = self.reserve(persist=persist)
         if reservation is None:
             return False
         with reservation:
-            reservation.begin(size_bytes)
-            offset = crc = 0
-            for chunk in chunks:
-                if offset + chunk.nbytes > size_bytes:
-                    raise MemoryTierError(f"the snapshot is larger than the expected {size_bytes} bytes")
-                reservation.write(chunk, offset)
-                crc = checksum.crc32(chunk, crc)  # Checksum the source, so that readers detect a faulty copy.
-                offset += chunk.nbytes
-            if expected_crc32 not in (None, crc):
-                raise self._describe_corruption(checkpoint)
-            if offset != size_bytes:
-                raise MemoryTierError(f"the snapshot has {offset} bytes, expected {size_bytes}")
-            self.commit(reservation, checkpoint, persist=persist, size_bytes=size_bytes, crc32=crc)
+            crc32 = self._fill(reservation, checkpoint, size_bytes, lambda _: chunks, may_continue=False)
+            self.commit(reservation, checkpoint, persist=persist, size_bytes=size_bytes, crc32=crc32)
         return True
+
+    def _fill(
+        self,
+        reservation: Reservation,
+        checkpoint: CheckpointId,
+        size_bytes: int,
+        read: Callable[[int], Iterable[memoryview]],
+        *,
+        may_continue: bool,
+    ) -> int:
+        """Write a payload and return its CRC-32. `read` yields it from an offset.
+
+        With `may_continue`, the buffer records how far it has got, and the next such call starts there.
+        """
+        offset = crc = 0
+        if may_continue:
+            offset, crc = reservation.read_progress(checkpoint, size_bytes)
+        if not offset:
+            reservation.begin(size_bytes)
+        for chunk in read(offset):
+            if offset + chunk.nbytes > size_bytes:
+                raise MemoryTierError(f"the snapshot is larger than the expected {size_bytes} bytes")
+            reservation.write(chunk, offset)
+            crc = checksum.crc32(chunk, crc)  # Checksum the source, so that readers detect a faulty copy.
+            offset += chunk.nbytes
+            if may_continue:
+                reservation.record_progress(checkpoint, size_bytes, offset, crc)
+        if offset != size_bytes:
+            raise MemoryTierError(f"the snapshot has {offset} bytes, expected {size_bytes}")
+        return crc
 
     def commit(
         self, reservation: Reservation, checkpoint: CheckpointId, *, persist: bool, size_bytes: int, crc32: int

@@ -82,8 +82,8 @@ class KillableStore(S3Store):
         description = f"{name} {arguments.get('Key', arguments.get('Prefix'))}"
         return self.budget.spend(description, lambda: super(KillableStore, self)._call(name, **arguments))
 
-    def upload(self, key: str, body: Any) -> None:
-        self.budget.spend(f"upload {key}", lambda: super(KillableStore, self).upload(key, body))
+    def upload(self, key: str, body: Any, series: str = "") -> None:
+        self.budget.spend(f"upload {key}", lambda: super(KillableStore, self).upload(key, body, series))
 
 
 @dataclass
@@ -212,4 +212,4 @@ def assert_newest(pods: Pods, last: str) -> None:
     assert find_restorable(pods.open_repository(), known_attempts=()) == for_new_job, last
     for checkpoint, rank in itertools.product({newest, for_new_job}, SLOTS):
         shard = pods.open_repository().read_shard(checkpoint, rank, len(SLOTS))
-        assert b"".join(shard.chunks) == content(checkpoint, rank), last
+        assert b"".join(shard.read(0)) == content(checkpoint, rank), last

@@ -97,6 +97,14 @@ def test_resharding_reads_only_the_needed_ranges(
         assert sum(requests) <= sum(spec.size_bytes for spec in actual.specs.values()) + 4 * BLOCK_BYTES
 
 
+@pytest.mark.parametrize("world_size", [1, WORLD, 3])
+def test_shard_can_be_read_from_any_offset(s3: S3Server, large: CheckpointId, world_size: int) -> None:
+    stream = new_run(s3).read_shard(large, world_size - 1, world_size)
+    whole = b"".join(stream.read(0))
+    for start in (5, len(whole) * 2 // 3, len(whole)):
+        assert b"".join(stream.read(start)) == whole[start:]
+
+
 def test_resharding_detects_corruption(s3: S3Server, large: CheckpointId) -> None:
     corrupt_file(file(s3, f"steps/{large}/rank-00001"))
     with pytest.raises(DamagedCheckpointError, match="rank-00001 in the store fails its checksum"):

@@ -5,6 +5,8 @@ import os
 import random
 import threading
 import zlib
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -14,12 +16,13 @@ import pytest
 from ciuic.system import cgroup_memory
 from ciuic_agent.checkpoints.snapshots import SnapshotSource, fetch_checkpoint
 from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends import transfers
 from ciuic_store.backends.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.transfers import MemoryReader, RangeReader, RequestBody, TransferCanceledError, TransferPool
 from ciuic_store.buffer_tier import BufferTier
-from ciuic_store.manifest import BLOCK_BYTES
+from ciuic_store.manifest import BLOCK_BYTES, ShardRecord
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ChecksumReader
 from ciuic_store.snapshots.memory_tier import ShardCorrupt
@@ -108,6 +111,98 @@ def test_read_error_of_the_source_is_not_blamed_on_the_store(
     with pytest.raises(OSError, match="Stale file handle"):
         store.upload("run/shard", RangeReader(size_bytes, read_stale_file))
     assert not store.list("run/")
+
+
+class Outage:
+    """Counts the large parts that a store moves, and fails once `limit` of them have passed."""
+
+    def __init__(self, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.parts = 0
+        self.limit = 100
+        write_parts = store._write_parts
+        read_range = store._read_range
+
+        def count(call: Any, *arguments: Any) -> Any:
+            if self.parts >= self.limit:
+                raise StoreUnreachableError("the store is down")
+            self.parts += 1
+            return call(*arguments)
+
+        monkeypatch.setattr(store, "_pool", TransferPool(1))
+        monkeypatch.setattr(store, "_write_parts", lambda body, write: write_parts(body, partial(count, write)))
+        monkeypatch.setattr(store, "_read_range", partial(count, read_range))
+
+    def interrupt(self, transfer: Callable[[], object], parts: int) -> None:
+        self.parts = 0
+        self.limit = parts
+        with pytest.raises(StoreUnreachableError):
+            transfer()
+        self.limit = 100
+
+
+@pytest.mark.parametrize("backend", ["s3", "directory"])
+def test_interrupted_upload_sends_only_missing_changed_and_lost_parts(
+    backend: str, s3: S3Server, credentials: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = open_store(s3.config()) if backend == "s3" else open_directory(tmp_path)
+    outage = Outage(store, monkeypatch)
+    run = CheckpointRepository(store, PREFIX, compatibility_key="", job_uid="job")
+    data = bytearray(os.urandom(2 * PART_BYTES + 17))
+
+    def upload(step: int) -> None:
+        record = ShardRecord(rank=0, world_size=1, checkpoint=CheckpointId(step, 1), size_bytes=len(data), crc32s=())
+        run.put_shard(record, MemoryReader(memoryview(data)))
+        assert not run.commit(record.checkpoint, (FIRST,), 1)
+        parts = outage.parts
+        assert b"".join(run.read_shard(record.checkpoint, 0, 1).read(0)) == data
+        assert not store.list_incomplete_uploads(PREFIX)
+        outage.parts = parts
+
+    outage.interrupt(partial(upload, 10), parts=2)
+    upload(10)
+    assert outage.parts == 3
+
+    outage.interrupt(partial(upload, 20), parts=2)
+    data[0] ^= 1
+    upload(20)
+    assert outage.parts == 4
+
+    outage.interrupt(partial(upload, 30), parts=2)
+    upload(40)  # This frees the parts of the superseded shard.
+
+    outage.interrupt(partial(upload, 50), parts=2)
+    (incomplete,) = store.list_incomplete_uploads(PREFIX)
+    store.abort(incomplete)
+    if backend == "s3":
+        with pytest.raises(StoreUnreachableError, match="NoSuchUpload"):
+            upload(50)
+    upload(50)
+
+
+def test_interrupted_download_of_a_shard_continues_in_its_buffer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = open_directory(tmp_path)
+    run = CheckpointRepository(store, PREFIX, compatibility_key="", job_uid="job")
+    data = os.urandom(2 * BLOCK_BYTES + 17)
+    record = ShardRecord(rank=0, world_size=1, checkpoint=CHECKPOINT, size_bytes=len(data), crc32s=())
+    run.put_shard(record, MemoryReader(memoryview(data)))
+    run.commit(CHECKPOINT, (FIRST,), 1)
+    outage = Outage(store, monkeypatch)
+
+    def fetch() -> BufferTier:
+        tier = BufferTier(tmp_path / "tier", 0, 1)
+        fetch_checkpoint({0: tier}, CHECKPOINT, run, lambda: True)
+        return tier
+
+    outage.interrupt(fetch, parts=2)
+    tier = fetch()
+    tier.verify(CHECKPOINT, 1)
+    with tier.pin(CHECKPOINT)[0] as pinned:
+        assert outage.parts == 3 and pinned.payload() == data
+        pinned.record_verdict(2, is_intact=False)
+    fetch()
+    assert outage.parts == 6, "nothing of a corrupt snapshot is kept"
 
 
 async def test_shards_move_concurrently_even_if_one_rank_is_late(

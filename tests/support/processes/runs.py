@@ -90,7 +90,7 @@ def scan_run(
 
 
 def read(run: CheckpointRepository, checkpoint: CheckpointId, rank: int, world_size: int = WORLD) -> bytes:
-    _, pieces = run.read_shard(checkpoint, rank, world_size)
+    pieces = run.read_shard(checkpoint, rank, world_size).read(0)
     return b"".join(pieces)
 
 

@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from ciuic_store.__main__ import main as run_store_command
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.local_files import write_files
 from ciuic_store.locations import StoredFile
+from ciuic_store.manifest import BLOCK_BYTES, list_blocks
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_archive import RunArchive, RunSummary
 from ciuic_store.selection import ExportError
@@ -148,7 +150,7 @@ def test_running_job_gives_its_files_without_another_pod(tmp_path: Path, monkeyp
 
 
 def make_file(name: str, link: str = "") -> StoredFile:
-    return StoredFile(name, 0 if link else 1, lambda: [b"x"], link)
+    return StoredFile(name, 0 if link else 1, lambda _: [b"x"], link)
 
 
 def write(destination: Path, *files: StoredFile) -> list[str]:
@@ -178,7 +180,7 @@ def test_existing_links_are_not_followed(tmp_path: Path) -> None:
 
 
 def test_interrupted_download_keeps_the_old_file(tmp_path: Path) -> None:
-    def read() -> Iterator[bytes]:
+    def read(_: int) -> Iterator[bytes]:
         yield b"x"
         raise ConnectionError
 
@@ -186,6 +188,81 @@ def test_interrupted_download_keeps_the_old_file(tmp_path: Path) -> None:
     with pytest.raises(ConnectionError):
         write(tmp_path, StoredFile("model", 2, read))
     assert read_tree(tmp_path) == {"model": b"old"}
+
+
+class FlakySource:
+    """Counts the blocks that it provides, and fails once `limit` of them have been read."""
+
+    def __init__(self, *, has_checksums: bool) -> None:
+        self.has_checksums = has_checksums
+        self.blocks = 0
+        self.limit = 100
+
+    def describe(self, name: str, data: bytes) -> StoredFile:
+        blocks = [data[span.start : span.stop] for span in list_blocks(len(data))]
+
+        def read(start: int) -> Iterator[bytes]:
+            for block in blocks[start // BLOCK_BYTES :]:
+                if self.blocks >= self.limit:
+                    raise ConnectionError
+                self.blocks += 1
+                yield block
+
+        if self.has_checksums:
+            return StoredFile(name, len(data), read, crc32s=tuple(map(zlib.crc32, blocks)))
+        return StoredFile(name, len(data), read, etag=str(zlib.crc32(data)))
+
+    def interrupt(self, files: list[StoredFile], destination: Path, blocks: int) -> None:
+        self.limit = self.blocks + blocks
+        with pytest.raises(ConnectionError):
+            write_files(files, destination)
+        self.limit = 100
+
+
+@pytest.mark.parametrize("has_checksums", [True, False])
+def test_repeated_download_continues_unless_the_file_has_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_checksums: bool
+) -> None:
+    monkeypatch.setattr("ciuic_store.local_files.CONCURRENT_FILES", 1)
+    source = FlakySource(has_checksums=has_checksums)
+    contents = {"config": b"{}", "weights/model": os.urandom(2 * BLOCK_BYTES + 5)}
+    files = [source.describe(*item) for item in contents.items()]
+    reported: list[int] = []
+    source.interrupt(files, tmp_path / "same", blocks=3)
+    write_files(files, tmp_path / "same", report_bytes=reported.append)
+    assert source.blocks == 4 and read_tree(tmp_path / "same") == contents
+    assert sum(reported) == sum(map(len, contents.values()))
+
+    source.interrupt(files, tmp_path / "changed", blocks=3)
+    contents = {name: data[::-1] for name, data in contents.items()}
+    write_files([source.describe(*item) for item in contents.items()], tmp_path / "changed")
+    assert read_tree(tmp_path / "changed") == contents
+
+
+def test_checksums_decide_what_a_download_keeps(tmp_path: Path) -> None:
+    source = FlakySource(has_checksums=True)
+    data = os.urandom(2 * BLOCK_BYTES + 5)
+    files = [source.describe("model", data), make_file("link", "model")]
+    source.interrupt(files, tmp_path, blocks=2)
+    (partial,) = tmp_path.iterdir()
+    partial.write_bytes(data[:BLOCK_BYTES] + bytes(BLOCK_BYTES))
+    for _ in range(2):
+        assert write_files(files, tmp_path) == files
+        assert source.blocks == 4 and (tmp_path / "model").read_bytes() == data
+    (tmp_path / "model").write_bytes(data[:-5] + b"mine!")
+    with pytest.raises(ExportError, match="add --force"):
+        write_files(files, tmp_path)
+
+
+def test_link_in_place_of_a_partial_file_is_not_followed(tmp_path: Path) -> None:
+    source = FlakySource(has_checksums=False)
+    files = [source.describe("model", b"weights")]
+    source.interrupt(files, tmp_path / "out", blocks=0)
+    (partial,) = (tmp_path / "out").iterdir()
+    partial.unlink()
+    partial.symlink_to(tmp_path / "victim")
+    write_files(files, tmp_path / "out")
+    assert read_tree(tmp_path) == {"out/model": b"weights"}
 
 
 @pytest.mark.parametrize("name", ["a\ufffd]0;pwn\ufffd.txt", "a\x1b.txt", "a\nb", "a\x9b/b", "a\u202etxt.exe"])

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import atexit
 import ctypes
+import functools
 import mmap
 import os
 import threading
@@ -335,7 +336,10 @@ class SnapshotWriter:
         """
         checkpoint = CheckpointId(step, self._env.attempt)
         layout = self._layout(state, step)
-        problem = self._try_upload(checkpoint, layout, state)
+        run = StoredRun(self._env)
+        # A success is cached, so that only the ranks whose upload has failed repeat it.
+        upload_shard = functools.cache(lambda: run.upload_shard(checkpoint, layout, state))
+        problem = self._try_upload(run, upload_shard)
         deadline = time.monotonic() + FINAL_UPLOAD_SECONDS
         while problem and final:
             if not self.all_ranks_agree(time.monotonic() < deadline):
@@ -344,7 +348,7 @@ class SnapshotWriter:
                 )
             progress.heartbeat()
             time.sleep(RETRY_SECONDS)
-            problem = self._try_upload(checkpoint, layout, state)
+            problem = self._try_upload(run, upload_shard)
         if problem:
             self._on_skipped(
                 step, "NoFreeBuffer", f"the checkpoint was skipped because it has no buffer, and {problem}"
@@ -354,13 +358,12 @@ class SnapshotWriter:
         self._sender.send(CheckpointWritten(self._env.rank, checkpoint, persist=True))
         return layout.total_bytes
 
-    def _try_upload(self, checkpoint: CheckpointId, layout: ShardLayout, state: Snapshot) -> str | None:
+    def _try_upload(self, run: StoredRun, upload_shard: Callable[[], None]) -> str | None:
         """Wait for the uploads of all ranks, and return the problem if any has failed."""
-        run = StoredRun(self._env)
         parts = 0
         problem = None
         with ThreadPoolExecutor(1, "upload") as thread:
-            upload = thread.submit(run.upload_shard, checkpoint, layout, state)
+            upload = thread.submit(upload_shard)
             while not self.all_ranks_agree(not wait([upload], timeout=1).not_done):
                 previous = parts
                 parts = run.parts_uploaded

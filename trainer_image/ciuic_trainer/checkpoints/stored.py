@@ -42,8 +42,8 @@ class StoredRun:
         reader = self._wait_for(lambda: self._run.open_reader(self._run.get_manifest(checkpoint)))
         reader = replace(reader, store=self)
         if reader.manifest.world_size == self._env.world_size:
-            return ShardCursor(reader.read_original(self._env.rank).chunks)
-        return ShardCursor(reader.read_resharded(self._env.rank, self._env.world_size).chunks)
+            return ShardCursor(reader.read_original(self._env.rank).read(0))
+        return ShardCursor(reader.read_resharded(self._env.rank, self._env.world_size).read(0))
 
     def read_ranges(self, parts: Sequence[tuple[str, range]], is_needed: Callable[[], bool]) -> Generator[bytes]:
         """Download a few blocks at a time, so that an outage repeats only those."""

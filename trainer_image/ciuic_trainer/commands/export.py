@@ -63,7 +63,8 @@ def _explain_unusable(manifest: Manifest, error: Exception) -> ExportError:
 def download_parameters(run: CheckpointRepository, manifest: Manifest, file: Path) -> ParsedShard:
     """Download all parameters and buffers into `file`, and map it as a shard of world size 1. Raises ExportError."""
     try:
-        size_bytes, chunks = run.open_reader(manifest).read_resharded(rank=0, world_size=1, kinds=["parameters"])
+        size_bytes, read = run.open_reader(manifest).read_resharded(rank=0, world_size=1, kinds=["parameters"])
+        chunks = read(0)
         with file.open("wb") as out, tqdm(desc="download", total=size_bytes, unit="B", unit_scale=True) as progress:
             for chunk in chunks:
                 progress.update(out.write(chunk))
