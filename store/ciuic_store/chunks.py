@@ -2,44 +2,65 @@
 
 A large file is split into chunks, and small files are packed into one. A chunk never changes. The writer remembers the
 pieces that the store has, so it skips both the files that an earlier checkpoint has stored and what an interrupted
-upload has sent.
+upload has sent. Of a file that has grown, it keeps the stored start and uploads the rest.
 
 Invariant: a file is in a stored part only if it was unchanged after each of its blocks had been read.
 """
 
-from collections.abc import Callable, Iterable, Set
+import bisect
+import itertools
+from collections.abc import Callable, Iterable, Sequence, Set
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ciuic_store.backends.transfers import MemoryReader, RangeReader, run_concurrently
+from ciuic_store.backends.transfers import MemoryReader, RangeReader, TransferCanceledError, run_concurrently
 from ciuic_store.manifest import BLOCK_BYTES, list_blocks
 from ciuic_store.parts import CheckpointPart, Extent, FileChangedError, FileEntry, FileRole, FileVersion, LocalPart
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.shards import ChecksumReader
 from ciuic_store.snapshots import checksum
+from ciuic_store.volume_watch import watch_volume
 
 CHUNK_BYTES = 32 * BLOCK_BYTES
 """An interruption loses at most this much of each running upload. Smaller chunks would mean millions of objects."""
 MAX_PACKED_BYTES = 1024**2
 CONCURRENT_CHUNKS = 4
+MIN_KEPT_BYTES = 4096
+"""A smaller extent at the end of a log is uploaded again with the bytes that follow it."""
+MERGED_EXTENTS = 16
+"""This many extents of one size class at the end of a log are replaced with one."""
+SIZE_CLASSES = (32 * 1024, 512 * 1024)
+"""The sizes in bytes at which the second and third class begin."""
 
 
-class _Piece(NamedTuple):
-    """The bytes of one version of a file that go into one chunk."""
+class _File(NamedTuple):
+    """One version of a file."""
 
     path: Path
     version: FileVersion
     step: int
     """Tells two saves apart on a file system with coarse times."""
+
+
+class _Piece(NamedTuple):
+    """The bytes of a file that go into one chunk. They begin with a block, or are within one."""
+
+    file: _File
     span: range
 
 
 class _Stored(NamedTuple):
-    extent: Extent
-    crc32s: tuple[int, ...]
+    """The place of consecutive bytes of a file, and the checksum of what they have of each block."""
+
+    extents: tuple[Extent, ...] = ()
+    crc32s: tuple[int, ...] = ()
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(extent.size_bytes for extent in self.extents)
 
 
 class ChunkWriter:
@@ -47,9 +68,14 @@ class ChunkWriter:
 
     def __init__(self, repository: CheckpointRepository) -> None:
         self._repository = repository
+        self._starts: dict[_File, _Stored] = {}
+        """What earlier parts have stored of each file, which is all of it or its first bytes."""
         self._pieces: dict[_Piece, _Stored] = {}
+        """What has been uploaded of the rest since the last stored part."""
         self._previous: dict[Path, FileEntry] = {}
         """The files of the last stored part."""
+        self._long_logs: set[Path] = set()
+        """The files of which the writer may have kept blocks without reading them again."""
         self.changed: list[str] = []
         """The files that the last upload has left out or at an older version, because they changed while it ran."""
 
@@ -57,12 +83,12 @@ class ChunkWriter:
         """Take note of stored files, such as those of the restored checkpoint, and forget all others."""
         self._previous = {Path(root, name): entry for name, entry in files.items() if entry.extents}
         self._pieces = {}
+        self._starts = {}
+        self._long_logs &= self._previous.keys()
         for path, entry in self._previous.items():
-            start = 0
-            for extent in entry.extents:
-                span = range(start, start + extent.size_bytes)
-                self._pieces[_Piece(path, entry.version, entry.step, span)] = _Stored(extent, _get_crc32s(entry, span))
-                start = span.stop
+            self._starts[_identify(path, entry)] = _Stored(entry.extents, entry.crc32s)
+            if entry.role is FileRole.LOG and len(entry.crc32s) > 1:
+                self._long_logs.add(path)
 
     def list_chunks(self) -> set[str]:
         """Return the chunks of the last stored part."""
@@ -70,7 +96,8 @@ class ChunkWriter:
 
     def forget(self, paths: Set[str]) -> None:
         """Upload these files again. A write through a memory mapping need not change the time of a file."""
-        self._pieces = {piece: stored for piece, stored in self._pieces.items() if str(piece.path) not in paths}
+        self._starts = {file: stored for file, stored in self._starts.items() if str(file.path) not in paths}
+        self._pieces = {piece: stored for piece, stored in self._pieces.items() if str(piece.file.path) not in paths}
 
     def upload(
         self, local: LocalPart, is_needed: Callable[[], bool], postponed: Set[str] = frozenset()
@@ -83,17 +110,18 @@ class ChunkWriter:
         """
         part = local.part
         self._forget_deleted_chunks()
-        missing = [
-            (name, piece)
-            for name, entry in part.files.items()
-            for piece in _split(Path(part.root, name), entry)
-            if piece not in self._pieces and name not in postponed
-        ]
+        missing = []
+        for name, entry in part.files.items():
+            if name not in postponed:
+                file = _identify(Path(part.root, name), entry)
+                self._find_start(local, name, file, is_needed)
+                missing += [(name, piece) for piece in self._split(file) if piece not in self._pieces]
         # The script may overwrite the save at any time, so it goes first.
         missing.sort(key=lambda item: part.files[item[0]].role is not FileRole.SAVE)
-        run_concurrently(
-            lambda pieces: self._upload_chunk(local, pieces, is_needed), _group(missing), CONCURRENT_CHUNKS
-        )
+        # What was appended stays in use for long, and would keep a pack of files that are replaced in the meantime.
+        groups = _group(item for item in missing if item[1].span.start % BLOCK_BYTES == 0)
+        groups += _group(item for item in missing if item[1].span.start % BLOCK_BYTES)
+        run_concurrently(lambda pieces: self._upload_chunk(local, pieces, is_needed), groups, CONCURRENT_CHUNKS)
 
         files = {}
         self.changed = []
@@ -113,18 +141,64 @@ class ChunkWriter:
         return replace(part, files=files)
 
     def _forget_deleted_chunks(self) -> None:
-        present = self._repository.find_chunks({stored.extent.chunk for stored in self._pieces.values()})
-        self._pieces = {piece: stored for piece, stored in self._pieces.items() if stored.extent.chunk in present}
+        known = (*self._starts.values(), *self._pieces.values())
+        present = self._repository.find_chunks({extent.chunk for stored in known for extent in stored.extents})
+        self._pieces = {piece: stored for piece, stored in self._pieces.items() if stored.extents[0].chunk in present}
+        for file, stored in self._starts.items():
+            intact_bytes = 0
+            for extent in stored.extents:
+                if extent.chunk not in present:
+                    self._starts[file] = _keep_blocks(stored, intact_bytes // BLOCK_BYTES)
+                    break
+                intact_bytes += extent.size_bytes
+
+    def _find_start(self, local: LocalPart, name: str, file: _File, is_needed: Callable[[], bool]) -> None:
+        """Find out how much of its previous version a file that has grown still begins with.
+
+        Each block is compared with its stored checksum. For a log, the samples and the last block are enough until the
+        final update, so a large log is not read again at each update.
+        """
+        entry = local.part.files[name]
+        previous = self._previous.get(file.path)
+        is_check_due = local.part.is_final and file.path in self._long_logs
+        if previous is None or (file in self._starts and not is_check_due) or entry.role.is_saved:
+            return
+        stored = self._starts.get(_identify(file.path, previous), _Stored())
+        if not MIN_KEPT_BYTES <= stored.size_bytes <= file.version.size_bytes:
+            return
+        with suppress(FileChangedError):  # The upload will notice that too.
+            with watch_volume(local.part.root):
+                has_grown = previous.is_start_of(local.locate(name)[0], file.version)
+            is_log = entry.role is FileRole.LOG
+            if has_grown or is_log or is_check_due:
+                first_block = len(stored.crc32s) - 1 if has_grown and is_log and not local.part.is_final else 0
+                self._starts[file] = _compare_start(local, name, stored, first_block, is_needed)
+                if not first_block:
+                    self._long_logs.discard(file.path)
+
+    def _split(self, file: _File) -> list[_Piece]:
+        """Return the pieces that follow the stored start of a file."""
+        start = self._starts.get(file, _Stored()).size_bytes
+        rest = range(start, file.version.size_bytes)
+        return [_Piece(file, rest[span.start : span.stop]) for span in list_blocks(len(rest), CHUNK_BYTES)]
 
     def _locate(self, path: Path, entry: FileEntry) -> FileEntry | None:
         """Return an entry with its places, or None unless all of its pieces are stored with the expected checksums."""
-        pieces = _split(path, entry)
-        if not all(piece in self._pieces for piece in pieces):
-            return None
-        crc32s = tuple(crc32 for piece in pieces for crc32 in self._pieces[piece].crc32s)
+        file = _identify(path, entry)
+        extents, crc32s = self._starts.get(file, _Stored())
+        for piece in self._split(file):
+            stored = self._pieces.get(piece)
+            if stored is None:
+                return None
+            extents += stored.extents
+            if offset := piece.span.start % BLOCK_BYTES:
+                whole = checksum.combine_crc32s([(crc32s[-1], offset), (stored.crc32s[0], len(piece.span))])
+                crc32s = (*crc32s[:-1], whole)
+            else:
+                crc32s += stored.crc32s
         if entry.crc32s and entry.crc32s != crc32s:
             return None
-        return replace(entry, crc32s=crc32s, extents=tuple(self._pieces[piece].extent for piece in pieces))
+        return replace(entry, crc32s=crc32s, extents=extents)
 
     def _upload_chunk(self, local: LocalPart, pieces: list[tuple[str, _Piece]], is_needed: Callable[[], bool]) -> None:
         chunk = self._repository.name_chunk(local.part.checkpoint, local.slot)
@@ -138,21 +212,11 @@ class ChunkWriter:
 
         reader = ChecksumReader(RangeReader(len(piece.span), read, is_needed))
         try:
-            earlier = self._find_start_of_log(piece) if local.part.files[name].role is FileRole.LOG else None
-            if earlier is not None and earlier.crc32s == reader.finish():
-                self._pieces[piece] = earlier
-                return
             self._repository.put_chunk(chunk, reader)
-            self._pieces[piece] = _Stored(Extent(chunk, 0, len(piece.span)), reader.finish())
+            self._pieces[piece] = _Stored((Extent(chunk, 0, len(piece.span)),), reader.finish())
         except FileChangedError:
             if local.part.files[name].role is FileRole.SAVE:
                 raise
-
-    def _find_start_of_log(self, piece: _Piece) -> _Stored | None:
-        previous = self._previous.get(piece.path)
-        if previous is None:
-            return None
-        return self._pieces.get(piece._replace(version=previous.version, step=previous.step))
 
     def _upload_pack(
         self, local: LocalPart, chunk: str, pieces: list[tuple[str, _Piece]], is_needed: Callable[[], bool]
@@ -162,21 +226,81 @@ class ChunkWriter:
         for name, piece in pieces:
             with suppress(FileChangedError):  # `upload` notices what is missing.
                 data = local.read_file(name, piece.span)
-                packed[piece] = _Stored(Extent(chunk, len(pack), len(data)), (checksum.crc32(data),))
+                packed[piece] = _Stored((Extent(chunk, len(pack), len(data)),), (checksum.crc32(data),))
                 pack += data
         if packed:
             self._repository.put_chunk(chunk, MemoryReader(memoryview(pack), is_needed))
             self._pieces.update(packed)
 
 
-def _split(path: Path, entry: FileEntry) -> list[_Piece]:
-    spans = list_blocks(entry.version.size_bytes, CHUNK_BYTES)
-    return [_Piece(path, entry.version, entry.step, span) for span in spans]
+def _identify(path: Path, entry: FileEntry) -> _File:
+    return _File(path, entry.version, entry.step)
 
 
-def _get_crc32s(entry: FileEntry, span: range) -> tuple[int, ...]:
-    first = span.start // BLOCK_BYTES
-    return entry.crc32s[first : first + len(list_blocks(len(span)))]
+def _compare_start(
+    local: LocalPart, name: str, stored: _Stored, first_block: int, is_needed: Callable[[], bool]
+) -> _Stored:
+    """Return the stored bytes that a file still has and that are worth keeping. Raises FileChangedError."""
+    data = b""
+    for number, block in list(enumerate(list_blocks(stored.size_bytes)))[first_block:]:
+        if not is_needed():
+            raise TransferCanceledError
+        data = local.read_file(name, block)
+        if checksum.crc32(data) != stored.crc32s[number]:
+            return _keep_blocks(stored, 0 if first_block else number)
+    kept_bytes = _choose_kept_bytes(stored, local.part.files[name].version.size_bytes)
+    crc32s = stored.crc32s[: kept_bytes // BLOCK_BYTES]
+    if kept_bytes % BLOCK_BYTES:
+        crc32s += (checksum.crc32(data[: kept_bytes % BLOCK_BYTES]),)
+    return _Stored(_cut_extents(stored.extents, kept_bytes), crc32s)
+
+
+def _choose_kept_bytes(stored: _Stored, size_bytes: int) -> int:
+    """Return where the upload of a file that has grown to `size_bytes` begins.
+
+    Keeping everything would add an extent with each update. The new extent therefore replaces those before it that are
+    in a smaller size class, and those of its own class once there are MERGED_EXTENTS. A block that the file has
+    outgrown is uploaded as a whole. There are three classes, so a file has at most one extent for each block and 46
+    more. A byte is uploaded again only to move up a class. For example, the 16th update of 10 kB uploads 160 kB.
+    """
+    kept_bytes = stored.size_bytes
+    block_start = kept_bytes - kept_bytes % BLOCK_BYTES
+    if size_bytes == kept_bytes:
+        return kept_bytes
+    if size_bytes > block_start + BLOCK_BYTES:
+        return block_start
+    ends = itertools.accumulate(extent.size_bytes for extent in stored.extents)
+    bounds = [block_start, *(end for end in ends if end > block_start)]
+    sizes = [end - start for start, end in itertools.pairwise(bounds)]
+    while sizes:
+        new_class = _classify_size(size_bytes - kept_bytes)
+        similar = [size for size in sizes if _classify_size(size) == new_class]
+        if sizes[-1] < MIN_KEPT_BYTES or _classify_size(sizes[-1]) < new_class:
+            kept_bytes -= sizes.pop()
+        elif len(similar) >= MERGED_EXTENTS - 1:
+            for _ in similar:
+                kept_bytes -= sizes.pop()
+        else:
+            break
+    return kept_bytes
+
+
+def _classify_size(size_bytes: int) -> int:
+    return bisect.bisect_right(SIZE_CLASSES, size_bytes)
+
+
+def _keep_blocks(stored: _Stored, blocks: int) -> _Stored:
+    return _Stored(_cut_extents(stored.extents, blocks * BLOCK_BYTES), stored.crc32s[:blocks])
+
+
+def _cut_extents(extents: Sequence[Extent], size_bytes: int) -> tuple[Extent, ...]:
+    """Return the extents of the first bytes of a file."""
+    kept = []
+    for extent in extents:
+        if size_bytes > 0:
+            kept.append(extent._replace(size_bytes=min(extent.size_bytes, size_bytes)))
+        size_bytes -= extent.size_bytes
+    return tuple(kept)
 
 
 def _group(pieces: Iterable[tuple[str, _Piece]]) -> list[list[tuple[str, _Piece]]]:
