@@ -58,4 +58,4 @@ def store_checkpoint(run: CheckpointRepository, step: int, *pods: Files, attempt
 
 def read_newest_files(run: CheckpointRepository, attempt: int | None = None) -> dict[str, bytes | str]:
     files = merge_parts(open_newest_version(run, attempt))
-    return {file.name: file.link or b"".join(file.as_stored_file().read()) for file in files}
+    return {file.name: file.link or b"".join(file.as_stored_file().read(0)) for file in files}

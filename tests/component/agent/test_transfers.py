@@ -18,7 +18,7 @@ from ciuic_agent.checkpoints.snapshots import SnapshotSource, fetch_checkpoint
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends import transfers
-from ciuic_store.backends.base import PART_BYTES, Store, StoreRejectedError, StoreUnreachableError
+from ciuic_store.backends.base import PART_BYTES, CopySource, Store, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.transfers import MemoryReader, RangeReader, RequestBody, TransferCanceledError, TransferPool
 from ciuic_store.buffer_tier import BufferTier
@@ -177,6 +177,20 @@ def test_interrupted_upload_sends_only_missing_changed_and_lost_parts(
         with pytest.raises(StoreUnreachableError, match="NoSuchUpload"):
             upload(50)
     upload(50)
+
+
+def test_copy_of_a_log_reads_only_its_last_pieces(
+    s3: S3Server, credentials: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = open_store(s3.config())
+    pieces = {f"run/{number}": os.urandom(size_bytes) for number, size_bytes in enumerate((PART_BYTES, 50, 7))}
+    for key, data in pieces.items():
+        store.put(key, data)
+    outage = Outage(store, monkeypatch)
+    assert store.copy(
+        "run/log", [CopySource(key, range(len(data)), True) for key, data in pieces.items()], lambda: None
+    )
+    assert outage.parts == 2 and store.get("run/log")[0] == b"".join(pieces.values())
 
 
 def test_interrupted_download_of_a_shard_continues_in_its_buffer(
