@@ -7,6 +7,7 @@ adopted, and its ranks are started. Work that can block continues in a task, whi
 
 import asyncio
 import logging
+import signal
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -48,6 +49,11 @@ from ciuic_api.wire.messages import (
 logger = logging.getLogger(__name__)
 
 
+def _is_code_of_kill(code: int | None) -> bool:
+    """A shell reports signal N as 128 + N. Handlers of SIGTERM and SIGINT exit with the same codes on purpose."""
+    return code is None or code < 0 or code - 128 in (signal.SIGABRT, signal.SIGBUS, signal.SIGKILL, signal.SIGSEGV)
+
+
 class AttemptRunner:
     """Prepares this pod for each attempt, starts and stops its ranks, and records why they failed."""
 
@@ -80,10 +86,9 @@ class AttemptRunner:
         """The local checkpoints that the attempt can restore, or None until they have been verified."""
         self.project: Project | None = None
         has_inputs = config.code_digest or config.datasets
-        if has_inputs and checkpoints.store is not None and checkpoints.outputs is not None:
-            self.project = Project(config, launcher.filter_environ(), checkpoints.store, wakeup.set_threadsafe)
-            if config.code_digest:
-                checkpoints.outputs.workspace = self.project
+        if has_inputs and checkpoints.store is not None:
+            environ = launcher.filter_environ()
+            self.project = Project(config, environ, checkpoints.store, checkpoints.inputs, wakeup.set_threadsafe)
         self._missing_files = MissingFiles(Path(config.working_directory or Path.cwd()), self._ask_first_pod)
         self.entry_script: EntryScript | None = None
         self.preflight = PreflightRunner(
@@ -113,8 +118,6 @@ class AttemptRunner:
         is_launching = self._warm_up is not None and not self._warm_up.done()
         self._announce_exits()
         checkpoints.requests.poll()
-        is_last = pod.is_terminating or (pod.directive is not None and pod.directive.finish)
-        has_uploaded = checkpoints.poll_last_uploads(is_pod_ending=is_last and not processes.count_alive())
         facts = Facts(
             stop_save=checkpoints.requests.get_stop_save(),
             ranks_alive=processes.count_alive(),
@@ -123,7 +126,7 @@ class AttemptRunner:
             restored=checkpoints.restorer.restored,
             prepared=checkpoints.is_prepared(),
             restore_failed=checkpoints.restorer.checkpoint_failure is not None or self.setup_failure is not None,
-            uploads_done=self.flush_artifacts() and has_uploaded,
+            uploads_done=self.flush_artifacts() and checkpoints.are_uploads_done(),
             must_restart=pod.directive is not None and pod.directive.restart_boot == pod.boot_id,
             is_replaced=pod.is_replaced,
             checking=not self.preflight.has_checked,
@@ -185,10 +188,12 @@ class AttemptRunner:
             self._checkpoints.handle_rank_failed()
         if processes.count_alive() or (None in exit_codes and not is_stopping):
             return
-        ending = Ending.KILLED
-        if is_stopping and reaped_codes == {0}:
+        ending = Ending.FAILED
+        if any(map(_is_code_of_kill, reaped_codes)):
+            ending = Ending.KILLED
+        elif is_stopping:
             ending = Ending.STOPPED
-        elif not is_stopping and exit_codes == {0}:
+        elif exit_codes == {0}:
             ending = Ending.SUCCEEDED
         self._checkpoints.handle_ranks_exited(ending)
 
@@ -330,11 +335,8 @@ class AttemptRunner:
         if isinstance(verified, Exception):
             logger.error("verifying the pod's checkpoints failed with an unexpected error", exc_info=verified)
             verified = ()
-        # This comes after the verification, which takes the last save of the previous attempt from the same directory.
         if self.project is not None:
-            has_restored = await self.project.prepare(has_run=directive.parent is not None)
-            if has_restored and self.ranks.parents is not None:
-                self.ranks.parents.release("The command had changed its own code, which was restored.")
+            await self.project.prepare(has_run=directive.parent is not None)
         if begin_checks is not None:
             begin_checks()
         self.verified_checkpoints = verified

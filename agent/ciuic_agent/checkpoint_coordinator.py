@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from ciuic.ipc.save_requests import Orders
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
-from ciuic_agent.checkpoints.outputs import OutputUploader
 from ciuic_agent.checkpoints.restorer import Restorer
 from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
@@ -68,6 +67,8 @@ class CheckpointCoordinator:
         self.requests = SaveRequester(
             Orders(overhead_fraction=pod.config.save_overhead_fraction, runs_user_hooks=pod.config.runs_user_hooks)
         )
+        self.inputs: dict[str, str] = {}
+        """The digest of each file of the uploaded code by its path. The job's `Project` fills this in."""
         self._script: ScriptSource | None = None
         self.source, self.replicator, layout = self._create_source()
         self.peers = PeerMonitor(heartbeat.create_identity(), pod.launcher.address, self.replicator)
@@ -75,11 +76,8 @@ class CheckpointCoordinator:
         self._directive_at = time.monotonic()
         self._upload_pending_at: float | None = None
         self._uploader: Uploader | None = None
-        self._has_woken_for_outputs = False
         self._ranks_started_at: float | None = None
-        self.outputs: OutputUploader | None = None
         if self.store is not None:
-            self.outputs = OutputUploader(self.source, self.store)
             self._uploader = Uploader(
                 source=self.source,
                 repository=self.store,
@@ -87,7 +85,6 @@ class CheckpointCoordinator:
                 owns=self.scanner.owns,
                 on_commit=self._invalidate_scan,
                 deletion_seconds=DELETION_CONFIRMATION_SECONDS,
-                upload_outputs=self.outputs.upload_next,
             )
             self._uploader.start()
 
@@ -115,6 +112,7 @@ class CheckpointCoordinator:
             storage,
             self.requests,
             group,
+            inputs=self.inputs,
             get_slot=lambda: pod.slot,
             get_replica_tiers=lambda: self.replicator.replica_tiers,
             expects_peers=self._expects_peers,
@@ -172,8 +170,6 @@ class CheckpointCoordinator:
         """Clear the restore result, stop replicating the previous attempt and request a new scan."""
         self.restorer.reset()
         self.requests.end_attempt()
-        if self.outputs is not None:
-            self.outputs.begin_attempt()
         self._ranks_started_at = None
         self.replicator.end_attempt()
         self.scanner.directive = directive = self._pod.directive
@@ -244,8 +240,6 @@ class CheckpointCoordinator:
         assert directive is not None
         self._ranks_started_at = time.monotonic()
         self.scanner.has_started_ranks = True
-        if self.outputs is not None:
-            self.outputs.handle_ranks_starting(pod.local.attempt, directive.slot)
         if self._script is not None:
             attempt_dir = pod.launcher.get_attempt_dir(pod.local.attempt)
             restored = self._script.describe_use().newest
@@ -262,35 +256,18 @@ class CheckpointCoordinator:
 
     def handle_ranks_exited(self, ending: Ending) -> None:
         """Tell the source that the ranks of the current attempt, if there were any, write nothing more."""
-        if self._ranks_started_at is not None:
-            if self._script is not None:
-                self._script.handle_ranks_exited(ending)
-            if self.outputs is not None:
-                self.outputs.handle_ranks_exited(ending)
+        if self._script is not None and self._ranks_started_at is not None:
+            self._script.handle_ranks_exited(ending)
 
-    def poll_last_uploads(self, *, is_pod_ending: bool) -> bool:
-        """Start the upload of the outputs if it is due, and return whether the agent may exit without losing
-        anything."""
-        if self.outputs is None or self._uploader is None:
-            return self.source.is_settled()
-        has_saved_checkpoints = self._uploader.is_done()
-        if is_pod_ending and has_saved_checkpoints:
-            self.outputs.handle_pod_ending()
-        if self.outputs.is_busy and not self._has_woken_for_outputs:
-            self._uploader.wake()
-        self._has_woken_for_outputs = self.outputs.is_busy
-        has_last_update = self._script is not None and self._script.has_last_update()
-        return has_saved_checkpoints and not self.outputs.is_busy and not has_last_update
+    def list_missing_results(self) -> list[str]:
+        """Return the paths that a script has left after its success, and that are not in the store."""
+        return [] if self._script is None or self._ranks_started_at is None else self._script.list_missing_results()
 
     def assess_use(self, now: float) -> CheckpointUse | None:
         """Report whether a script saves and loads checkpoints."""
         if self._ranks_started_at is None or self._script is None:
             return None
-        return replace(
-            self._script.describe_use(),
-            running_seconds=now - self._ranks_started_at,
-            has_no_outputs=self.outputs is not None and self.outputs.has_found_nothing,
-        )
+        return replace(self._script.describe_use(), running_seconds=now - self._ranks_started_at)
 
     def handle_checkpoint_written(self) -> None:
         """Wake replication and upload after a rank has written a checkpoint."""
@@ -309,7 +286,7 @@ class CheckpointCoordinator:
 
     def poll_upload_idle_seconds(self, now: float) -> float | None:
         """Return the time since a local snapshot was last seen waiting for upload, or None if none has been."""
-        if self._uploader is not None and self._uploader.has_pending_shards():
+        if self._uploader is not None and self._uploader.has_own_upload():
             self._upload_pending_at = now
         if self._upload_pending_at is None:
             return None
@@ -322,9 +299,7 @@ class CheckpointCoordinator:
 
     def are_uploads_done(self) -> bool:
         """Return whether the uploader has finished all work assigned to it."""
-        if self.outputs is None or self._uploader is None:
-            return self.source.is_settled()
-        return self._uploader.is_done() and not self.outputs.delays_completion
+        return self.source.is_settled() if self._uploader is None else self._uploader.is_done()
 
     def has_unsaved_checkpoint(self) -> bool:
         """Return whether a checkpoint may still become pending although the ranks have exited."""

@@ -166,8 +166,7 @@ class Reporter:
         """Yield each problem that the pod has now. This runs for every report, so it must not block."""
         if blocked_volume is not None:
             yield Reason.VOLUME_BLOCKED, f"The volume of {blocked_volume} is not responding."
-        outputs = self._checkpoints.outputs
-        if outputs is not None and (paths := outputs.list_unsaved()):
+        if paths := self._checkpoints.list_missing_results():
             yield Reason.OUTPUTS_NOT_SAVED, f"These files of the script are not in the store: {', '.join(paths)}."
         for message in self._resource_pressure.warnings:
             yield Reason.RESOURCE_PRESSURE, message

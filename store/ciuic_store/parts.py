@@ -220,6 +220,11 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     is_final: bool = False
     """Whether this is the update that was stored after the last process of its attempt had ended."""
 
+    @property
+    def has_directory(self) -> bool:
+        """Whether `root` is a checkpoint directory. Otherwise, all names are absolute."""
+        return self.root != self.workspace or self.root in self.signed_directories
+
     def get_path(self, name: str) -> str:
         """Return the absolute path that a file had in the pod that stored it."""
         return name if name.startswith("/") else f"{self.root}/{name}"

@@ -5,8 +5,9 @@ Nothing runs by itself: `wait` lets each agent poll and upload. What the hook an
 """
 
 import os
+import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +28,7 @@ from ciuic_agent.saves.tracker import Access
 from ciuic_agent.saves.watcher import Watcher
 from ciuic_api.wire.agent_config import AgentConfig, StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
-from ciuic_api.wire.messages import Directive, Restore, Tier
+from ciuic_api.wire.messages import Directive, Restore, RetentionPolicy, Tier
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.repository import CheckpointRepository
@@ -44,6 +45,7 @@ def create_source(
     storage: AutomaticSaveStorage | Path,
     slot: int = 0,
     group: PodGroup | None = None,
+    inputs: Mapping[str, str] = {},
 ) -> ScriptSource:
     """`storage` keeps the automatic saves, or is a directory for them."""
     if isinstance(storage, Path):
@@ -56,6 +58,7 @@ def create_source(
         storage,
         requester,
         group,
+        inputs=inputs,
         get_slot=lambda: slot,
         get_replica_tiers=dict,
         expects_peers=lambda: False,
@@ -124,12 +127,21 @@ class _Group(PodGroup):
 
 
 class Pod:
-    def __init__(self, job: "SavingJob", root: Path) -> None:
+    def __init__(self, job: "SavingJob", slot: int, root: Path) -> None:
         self.root = root
         self.script = Script(root)
         self.group = _Group(job.pods)
-        self.config = agent_config(**{"store": job.store, "checkpoint_directory": str(root)} | job.settings)
-        self.saves = create_source(self.config, job.run, job.base / "agent", group=self.group)
+        self.workspace = job.base / f"workspace-{slot}/workspace"
+        settings: dict[str, Any] = {"store": job.store, "checkpoint_directory": str(root)}
+        inputs = {}
+        if job.upload_files is not None:
+            self.workspace.mkdir(parents=True, exist_ok=True)
+            settings["working_directory"] = str(self.workspace)
+            for name, text in job.upload_files.items():
+                (self.workspace / name).write_text(text)
+                inputs[str(self.workspace / name)] = text
+        self.config = agent_config(**settings | job.settings)
+        self.saves = create_source(self.config, job.run, job.base / "agent", group=self.group, inputs=inputs)
 
     @property
     def watcher(self) -> Watcher:
@@ -141,8 +153,22 @@ class Pod:
 
 
 class SavingJob:
-    def __init__(self, base: Path, *, nodes: int = 1, is_shared: bool = False, **settings: Any) -> None:
-        """`settings` are fields of the agent's configuration. The first attempt starts at once."""
+    def __init__(
+        self,
+        base: Path,
+        *,
+        nodes: int = 1,
+        is_shared: bool = False,
+        upload_files: dict[str, str] | None = None,
+        keep: RetentionPolicy | None = None,
+        **settings: Any,
+    ) -> None:
+        """`settings` are fields of the agent's configuration. The first attempt starts at once.
+
+        With `upload_files`, each pod has a workspace with these files.
+        """
+        self.upload_files = upload_files
+        self.keep = keep or RetentionPolicy()
         self.base = base
         self.settings = {"nodes": nodes, **settings}
         self.now = 0.0
@@ -154,7 +180,7 @@ class SavingJob:
         self.is_store_up = True
         self.lineage: tuple[Attempt, ...] = ()
         self.pods: list[Pod] = []
-        self.pods += [Pod(self, base / f"disk-{0 if is_shared else slot}/out") for slot in range(nodes)]
+        self.pods += [Pod(self, slot, base / f"disk-{0 if is_shared else slot}/out") for slot in range(nodes)]
         self.start()
 
     @property
@@ -165,7 +191,10 @@ class SavingJob:
         """Begin an attempt from the checkpoint that the operator would select, and return that."""
         parent = len(self.lineage) or None
         attempt = len(self.lineage) + 1
-        directives = [Directive(attempt=attempt, run=True, slot=slot, parent=parent) for slot in range(len(self.pods))]
+        directives = [
+            Directive(attempt=attempt, run=True, slot=slot, parent=parent, keep=self.keep)
+            for slot in range(len(self.pods))
+        ]
         local = set.intersection(
             *(set(pod.saves.verify(item)) for pod, item in zip(self.pods, directives, strict=True))
         )
@@ -226,15 +255,27 @@ class SavingJob:
         self.wait(0.1)
         assert self.coordinator.orders.is_final
 
+    def stop(self, ending: Ending = Ending.STOPPED) -> None:
+        """End the ranks, and store the final update of each pod."""
+        self.end(ending)
+        for pod in self.pods:
+            assert pod.saves.attempt is not None
+            pod.watcher.poll()
+            pod.saves.attempt.describe_final_update()
+            while pod.saves.has_final_update():
+                assert pod.saves.upload_update(lambda: True)
+
     def replace_pod(self, slot: int = 0, *, keeps_disk: bool = False) -> None:
         """Lose a pod without any notice. The ranks of the other pods are killed."""
         root = self.pods[slot].root
         for pod in self.pods[:slot] + self.pods[slot + 1 :]:
-            pod.watcher.ending = Ending.KILLED
-            pod.watcher.poll()
+            if pod.saves.attempt is not None:
+                pod.watcher.ending = Ending.KILLED
+                pod.watcher.poll()
+        shutil.rmtree(self.pods[slot].workspace.parent, ignore_errors=True)
         if not keeps_disk:
-            root.parent.rename(self.base / f"lost-{len(self.lineage)}")
-        self.pods[slot] = Pod(self, root)
+            shutil.rmtree(root.parent, ignore_errors=True)
+        self.pods[slot] = Pod(self, slot, root)
 
     def list_steps(self) -> list[int]:
         return sorted(checkpoint.step for checkpoint in self.run.list_checkpoints())

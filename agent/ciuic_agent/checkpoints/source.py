@@ -27,11 +27,10 @@ import enum
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 from ciuic_api.wire.lineage import Attempt, CheckpointId, is_on_lineage
@@ -85,9 +84,14 @@ class Ending(enum.Enum):
 
     SUCCEEDED = "succeeded"
     STOPPED = "stopped"
-    """They were asked to stop and have exited by themselves, so they have finished any write."""
+    """They were asked to stop and have exited by themselves, with any code, so they have finished any write."""
+    FAILED = "failed"
+    """At least one has exited with an error, and none was killed."""
     KILLED = "killed"
-    """At least one has failed or was killed, possibly in the middle of a write."""
+    """At least one was ended by a signal, possibly in the middle of a write."""
+
+
+FAILURES = (Ending.FAILED, Ending.KILLED)
 
 
 class Upload(NamedTuple):
@@ -96,14 +100,6 @@ class Upload(NamedTuple):
     checkpoint: CheckpointId
     number: int
     """The number of its tier, or a negative one for a piece that the source keeps elsewhere."""
-
-
-class SourceOutputs(NamedTuple):
-    """The files in the checkpoint directories other than declared saves."""
-
-    files: Mapping[str, Path]
-    """The keys are paths relative to the common parent of the directories."""
-    directories: frozenset[Path]
 
 
 class SourceDamagedError(Exception):
@@ -254,12 +250,9 @@ class CheckpointSource(ABC):
         """Note that a checkpoint will never be committed."""
         return
 
-    def get_outputs(self) -> SourceOutputs:
-        """Return what the last ranks have left next to their checkpoints.
-
-        This does not block, and is final once settled.
-        """
-        return SourceOutputs({}, frozenset())
+    def has_final_update(self) -> bool:
+        """Return whether what the last ranks have left besides their checkpoints waits for `upload_update`."""
+        return False
 
 
 @contextmanager

@@ -6,7 +6,7 @@ slot 0 also counts it as *uncommitted*, and polls the store until the shards of 
 shards stop arriving.
 
 Pods coordinate only through the store, so uploads and commits continue while the operator is unreachable. One thread
-does the work in order of value: uploads, commits, final outputs, and deletions last, which can take minutes. After an
+does the work in order of value: uploads, commits, updates, and deletions last, which can take minutes. After an
 error it backs off and starts over, which is safe because every step is idempotent.
 
 Retention runs after each commit, whenever the store is full, and at intervals in between. Until an attempt has
@@ -93,14 +93,13 @@ class Uploader:
         owns: Callable[[int], bool],
         on_commit: Callable[[], None],
         deletion_seconds: float,
-        upload_outputs: Callable[[Callable[[], bool]], bool] = lambda has_checkpoint_work: False,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Create the uploader without starting its thread.
 
         `claim` takes ownership of the run before each commit, and `owns` checks ownership before each deletion.
         `on_commit` is called after a manifest is written and before `get_state` reports it. A directive permits
-        deletions for `deletion_seconds`. `upload_outputs` uploads a few outputs, and returns False if none is due.
+        deletions for `deletion_seconds`.
         """
         self._source = source
         self._repository = repository
@@ -108,7 +107,6 @@ class Uploader:
         self._owns = owns
         self._on_commit = on_commit
         self._deletion_seconds = deletion_seconds
-        self._upload_outputs = upload_outputs
         self._clock = clock
         self._lock = threading.Lock()
         """Guards the fields below. It is never held during a store request."""
@@ -212,10 +210,11 @@ class Uploader:
         """
         with self._lock:
             pending = {upload.checkpoint for upload in self._list_pending(self._context)}
-            waiting = set(self._uncommitted) | pending
+            has_update = self._source.has_final_update()
+            waiting = len(self._uncommitted.keys() | pending) or int(has_update)
             now = self._clock()
             parts = self._repository.parts_uploaded
-            if not pending or parts != self._parts_at_progress:
+            if not (pending or has_update) or parts != self._parts_at_progress:
                 self._parts_at_progress = parts
                 self._progress_at = now
             if not waiting:
@@ -233,7 +232,7 @@ class Uploader:
             has_inventory = self._inventoried_attempt == self._context.attempt
             return UploadState(
                 committed=self._committed,
-                pending=len(waiting),
+                pending=waiting,
                 failing_seconds=failing_seconds,
                 progressing=is_progressing,
                 waiting_seconds=_measure_seconds(self._waiting_since, now),
@@ -246,14 +245,17 @@ class Uploader:
     def is_done(self) -> bool:
         """Return whether nothing is waiting to be found, uploaded or committed by this pod."""
         with self._lock:
-            return self._source.is_settled() and not self._has_checkpoint_work() and self._get_step_to_pin() is None
+            if not self._source.is_settled() or self._uncommitted or self.has_own_upload():
+                return False
+            return self._get_step_to_pin() is None
 
     def has_pending_shards(self) -> bool:
         """Return whether this pod still has to upload its own part of a checkpoint."""
         return bool(self._list_pending(self._context))
 
-    def _has_checkpoint_work(self) -> bool:
-        return bool(self._uncommitted) or self.has_pending_shards()
+    def has_own_upload(self) -> bool:
+        """Return whether this pod has files that would be lost with it, whatever the other pods do."""
+        return self.has_pending_shards() or self._source.has_final_update()
 
     def may_have_unsaved_checkpoint(self) -> bool:
         """Return whether a checkpoint may still become pending although the ranks have exited."""
@@ -281,7 +283,6 @@ class Uploader:
         return (
             self._upload_next()
             or self._commit_next()
-            or self._upload_outputs(self._has_checkpoint_work)
             or self._source.upload_update(lambda: not self.has_pending_shards())
             or self._delete_next()
             or self._begin_due_retention()

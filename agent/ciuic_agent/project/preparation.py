@@ -5,9 +5,7 @@ See docs/design/scripts.md.
 Lifecycle, after the datasets have been downloaded, which is all that a job without `spec.code` does:
 
 1. Download the snapshot, once per pod. The job may have been created while it was still being uploaded.
-2. Extract the files that are missing or changed. This is all that a restart does, and it normally only compares
-   metadata.
-3. Install the requirements, once per pod.
+2. Extract it and install the requirements, once per pod. A restart leaves the files as they are, as on a volume.
 
 The pod reports no preflight result until then, so the operator starts no ranks and the watchdog has nothing to watch.
 It reports its activity or its problem instead. A step that fails is repeated until the attempt ends, and the operator
@@ -54,9 +52,14 @@ class Project:
         config: AgentConfig,
         environ: Mapping[str, str],
         repository: CheckpointRepository,
+        inputs: dict[str, str],
         on_change: Callable[[], None],
     ) -> None:
-        """`environ` is the environment for pip. `on_change` may be called from any thread."""
+        """`environ` is the environment for pip, and `inputs` receives the digest of each uploaded file.
+
+        `on_change` may be called from any thread.
+        """
+        self._inputs = inputs
         self._config = config
         self._digest = config.code_digest or ""
         self._environ = environ
@@ -68,26 +71,20 @@ class Project:
         """This file is created after the installation, and survives a container restart."""
         self._snapshot = Snapshot(self._digest, self.root, self._state_dir)
         self._thread = ThreadPoolExecutor(1, "project")
-        self._ready_ns: int | None = None
+        self._is_ready = False
         self.state: Preparation | None = None
         """The progress of the first preparation, or a problem with a later one. It is None otherwise."""
 
     @property
     def has_pending_installation(self) -> bool:
-        return self._config.requirements is not None and self._ready_ns is None
-
-    def is_input(self, path: Path) -> bool:
-        """Return whether a file comes from the snapshot or the installation, and not from the command. This blocks."""
-        if self._ready_ns is None or self._snapshot.is_unchanged(path):
-            return True
-        return path.lstat().st_ctime_ns <= self._ready_ns
+        return self._config.requirements is not None and not self._is_ready
 
     def begin_attempt(self) -> None:
         """Forget the problem of the previous attempt, whose end may have caused it."""
         self.state = None
 
-    async def prepare(self, *, has_run: bool) -> bool:
-        """Repeat the preparation until it succeeds, and return whether a file of the snapshot had to be restored.
+    async def prepare(self, *, has_run: bool) -> None:
+        """Repeat the preparation until it succeeds.
 
         `has_run` says whether an earlier attempt has started its ranks, so that a fault of this pod is not permanent.
         """
@@ -98,7 +95,7 @@ class Project:
             outcome = await run_in_thread(self._thread, partial(self._prepare_once, has_run=has_run))
             if not isinstance(outcome, Exception):
                 self._publish(None)
-                return outcome
+                return
             if isinstance(outcome, ObjectNotFoundError) and time.monotonic() - waiting_since < UPLOAD_TIMEOUT_SECONDS:
                 polls += 1
                 self._announce("Waiting for the upload of the code", keeps_problem=False)
@@ -140,30 +137,29 @@ class Project:
             logger.info("%s", activity[0].lower() + activity[1:])
         self._publish(replace(state, message=activity, detail=detail or ""))
 
-    def _prepare_once(self, *, has_run: bool) -> bool:
+    def _prepare_once(self, *, has_run: bool) -> None:
         """Run the steps in the module's description, skipping those that are done.
 
         This blocks, and runs in a thread.
         """
         fetch_datasets(self._config, self._announce, has_run=has_run)
         if not self._digest:
-            return False
+            return
         self._state_dir.mkdir(parents=True, exist_ok=True)
         is_new = not self._marker.exists()
         if not self._snapshot.is_downloaded:
             chunks = self._repository.read_code(self._digest)
             self._announce("Downloading the code")
             self._snapshot.receive(chunks, self._repository.get_code_uri(self._digest))
-        restored = self._snapshot.extract(keeps_binary_files=not is_new)
-        if restored and not is_new:
-            logger.warning("restored %s, which had been changed or deleted in this pod", ", ".join(restored[:10]))
+        if is_new:
+            self._snapshot.extract()
         if is_new and self._config.requirements is not None:
             announce = partial(self._announce, f"Installing {self._config.requirements}")
             announce()
             directory = get_virtual_environment(self.root)
             Installer(self._config, self._environ, directory, self._repository, announce).install()
-            self._snapshot.keep_changes()
+        if not self._inputs:
+            self._inputs.update(self._snapshot.hash_files())
         if is_new:
             self._marker.touch()
-        self._ready_ns = self._marker.stat().st_mtime_ns
-        return bool(restored) and not is_new
+        self._is_ready = True

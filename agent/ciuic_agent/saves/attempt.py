@@ -2,7 +2,6 @@
 
 import logging
 import math
-import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -12,11 +11,11 @@ from pathlib import Path
 from ciuic.ipc.attempt_directory import Fact, write_instruction
 from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, STATE_PREFIX, Briefing
 from ciuic.protocol.variables import RESUME_ENV, build_resume_variables, needs_declared_save
-from ciuic_agent.checkpoints.source import Ending, SourceOutputs
+from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
 from ciuic_agent.ranks.unprotected_saves import UnprotectedSaves
 from ciuic_agent.saves.coordinator import Assignment, Coordinator, Orders, Proposal, WatcherEndpoint
-from ciuic_agent.saves.disk import move_file
+from ciuic_agent.saves.disk import MAX_FILES, is_awaited, move_file
 from ciuic_agent.saves.plan import RangeServer
 from ciuic_agent.saves.preparation import Preparation
 from ciuic_agent.saves.processes import ProcessObserver
@@ -30,7 +29,7 @@ from ciuic_api.wire.messages import CheckpointUse, Finding, ScriptCheckpoint
 from ciuic_store.backends.base import StoreError, StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import CheckpointPart, SaveKind, read_version
+from ciuic_store.parts import CheckpointPart, SaveKind
 
 logger = logging.getLogger(__name__)
 
@@ -112,7 +111,7 @@ class Attempt:
         self.ranges: RangeServer | None = None
         plans = [item for item in (self._own, automatic) if item is not None]
         if any(item.list_remote() for item in plans):
-            parent = Path(automatic.root) / STATE_PREFIX if automatic else disk.get_own_dir(disk.root)
+            parent = Path(automatic.root) / STATE_PREFIX if automatic else disk.get_own_dir(disk.base)
             self.ranges = RangeServer(plans, parent / "ranges")
         self._coordinator = None
         if directive.slot == 0:
@@ -131,15 +130,18 @@ class Attempt:
         self._coordinating = Worker("coordinator", self._coordinate)
         self._directory: Path | None = None
         self._exited_at = self._answered_at = math.inf
-        self._is_abandoned = self._is_deferring = False
+        self._is_abandoned = False
         self._problem = ""
         self._unprotected_saves = UnprotectedSaves()
         self.update: CheckpointPart | None = None
-        """The update of the mirror that waits for its upload."""
+        self.final_update: CheckpointPart | None = None
+        """These two wait for their upload."""
         self.update_at = time.monotonic() + UPDATE_SECONDS
         excess_steps = watcher.newest.excess_steps if watcher.newest else 0
         self.use = CheckpointUse(newest=self._describe_newest(), excess_steps=excess_steps)
-        self.outputs = SourceOutputs({}, frozenset())
+        self.has_left_nothing = False
+        self.mapped: set[str] = set()
+        """The files that the final update must upload even if they seem unchanged."""
 
     # --- Methods for the event loop ---
 
@@ -147,11 +149,6 @@ class Attempt:
     def is_loading(self) -> bool:
         has_continued = self.use.resume is not None and self.use.resume.has_continued
         return self._loaded is not None and self.watcher.ending is None and not has_continued
-
-    @property
-    def has_last_update(self) -> bool:
-        """Whether the pod should stay for the upload of the logs and results of its last ranks."""
-        return self.update is not None and time.monotonic() - self._exited_at < SILENCE_SECONDS
 
     def start(self, directory: Path) -> dict[str, str]:
         """Tell the startup hook what was restored, begin to watch, and return the environment variables of the
@@ -161,7 +158,6 @@ class Attempt:
         newest = self.use.newest or ScriptCheckpoint(path="")
         if self._directory is None:
             self._directory = directory
-            self._is_deferring = bool(self.preparation.deferred)
             origin = self._loaded.part.checkpoint.step if self._loaded else 0
             self.watcher.processes = ProcessObserver(directory, self._config.ranks_per_node, origin)
             self.watcher.heard_at = time.monotonic()
@@ -176,9 +172,10 @@ class Attempt:
                 Worker("next batches", self._read_next_batches).start()
             if self.ranges is not None:
                 Worker("restored files", lambda: self._serve_ranges(directory)).start()
-            if self._is_deferring:
+            if self.preparation.deferred:
                 Fact.PENDING_OWN_SAVE.record(directory)
-                Worker("own checkpoint", lambda: self._fetch_deferred(directory)).start()
+            if self._disk.journal.unfetched:
+                Worker("older saves", lambda: self._fetch_unfetched(directory)).start()
         return {
             DIRECTORY_ENV: self._config.checkpoint_directory or "",
             **build_resume_variables(newest.path, newest.step),
@@ -263,14 +260,19 @@ class Attempt:
         watcher.poll()
         if self._resume is not None:
             watcher.repeated_steps = self._resume.count_repeated_steps(processes)
-        has_succeeded = watcher.ending is Ending.SUCCEEDED
-        is_due = is_last or (self.update is None and time.monotonic() >= self.update_at)
-        if is_due and self._config.store is not None and not has_succeeded and not self._is_deferring:
-            self.update = watcher.describe_update() or self.update
+        if self._config.store is None:
+            return
+        if is_last:
+            self.describe_final_update()
+        elif self.update is None and time.monotonic() >= self.update_at:
+            self.update = watcher.describe_update()
             self.update_at = time.monotonic() + UPDATE_SECONDS
-        if is_last and (has_succeeded or self._config.working_directory is not None):
-            with self._disk.access():
-                self.outputs = watcher.list_outputs()
+
+    def describe_final_update(self) -> None:
+        self.mapped = self.watcher.tracker.list_in_use()
+        self.final_update = update = self.watcher.describe_update(is_final=True)
+        self.has_left_nothing = update is None or not update.files
+        self.update = None
 
     def _pause(self, processes: ProcessObserver, orders: Orders, *, scan_seconds: float) -> None:
         """Wait until the next scan is due, or until the coordinator or a process waits for one."""
@@ -296,7 +298,7 @@ class Attempt:
             return False
         if watcher.orders.is_final or self._problem:
             return True
-        if watcher.ending is not Ending.KILLED and not self._is_abandoned:
+        if watcher.ending not in FAILURES and not self._is_abandoned:
             return self._measure_silence() > SILENCE_SECONDS
         is_busy = watcher.is_asked or watcher.candidate is not None or self._config.nodes == 1
         # Giving up on a slow pod would make the restart undo a complete save.
@@ -339,36 +341,37 @@ class Attempt:
                     errors.log(f"a rank waits for a part of its checkpoint: {error}", key=type(error).__name__)
                     time.sleep(RETRY_SECONDS)
 
-    def _fetch_deferred(self, directory: Path) -> None:
-        """Download the large files of the script's own checkpoint, once the ranks train or wait for them."""
+    def _fetch_unfetched(self, directory: Path) -> None:
+        """Download what the ranks have started without, once they train or wait for it. The last save comes first."""
         while self.is_loading and not Fact.NEEDS_OWN_SAVE.read(directory):
             time.sleep(REQUEST_POLL_SECONDS)
-        try:
-            while not self.is_final:
-                with suppress(StoreUnreachableError):  # The uploader reports outages.
-                    self._add_deferred(self.preparation.preparer.fetch(self.preparation.deferred))
-                    return
-                if Fact.NEEDS_OWN_SAVE.read(directory):  # Training must not wait for the end of an outage.
+        with suppress(TransferCanceledError):
+            self._fetch(self.preparation.deferred, directory)
+            Fact.PENDING_OWN_SAVE.clear(directory)
+            with self._disk.access():
+                older = sorted(self._disk.journal.unfetched)
+            for path in older:
+                self._fetch([path], directory)
+
+    def _fetch(self, paths: Sequence[str], directory: Path) -> None:
+        """Move files into place, unless the script has written them or deleted their directory meanwhile."""
+        unfetched = self._disk.journal.unfetched
+        while not self.is_final and (paths := [path for path in paths if path in unfetched]):
+            try:
+                fetched = self.preparation.preparer.fetch(paths)
+                with self._disk.access():
+                    for path, temporary in fetched.items():
+                        if not self.is_final and path in unfetched and is_awaited(path):
+                            move_file(temporary, Path(path))
+                        temporary.unlink(missing_ok=True)
+                return
+            except StoreUnreachableError:  # The uploader reports outages, and training must not wait for their end.
+                if Fact.NEEDS_OWN_SAVE.read(directory):
                     Fact.PENDING_OWN_SAVE.clear(directory)
                 time.sleep(RETRY_SECONDS)
-        except TransferCanceledError:
-            return
-        except (StoreError, DamagedCheckpointError, OSError) as error:
-            logger.warning("the script's last checkpoint lacks its large files in this pod: %s", error)
-        finally:
-            Fact.PENDING_OWN_SAVE.clear(directory)
-
-    def _add_deferred(self, fetched: dict[str, Path]) -> None:
-        """Move files into place, unless the script has written them or deleted their directory."""
-        with self._disk.access():
-            for path, temporary in fetched.items():
-                if not self.is_final and Path(path).parent.is_dir() and not os.path.lexists(path):
-                    move_file(temporary, Path(path))
-                    if (version := read_version(path)) and path not in self.watcher.tracker.known:
-                        self.watcher.tracker.ignore({path: version})
-                temporary.unlink(missing_ok=True)
-        self._is_deferring = False
-        logger.info("fetched the large files of the script's last checkpoint")
+            except (StoreError, DamagedCheckpointError, OSError) as error:
+                logger.warning("this pod lacks %s: %s", name_files(paths), error)
+                return
 
     # --- The report ---
 
@@ -423,7 +426,12 @@ class Attempt:
                 has_ended=watcher.ending is not None,
                 has_succeeded=watcher.ending is Ending.SUCCEEDED,
             ),
+            has_no_outputs=self.has_left_nothing,
         )
+
+    def list_unprotected(self) -> list[str]:
+        """Return the paths that no update can have."""
+        return [self._disk.base] if self._problem else sorted(self._disk.skipped | self._disk.unreadable)
 
     def _list_findings(self, newest: ScriptCheckpoint | None) -> list[Finding]:
         """Say what is not protected."""
@@ -441,23 +449,16 @@ class Attempt:
             if omits_arguments or needs_declared_save(config.command):
                 findings.append(UNDECLARED_SAVE)
         if unstored := watcher.tracker.list_unstored():
-            cause = f"A new pod would lack {name_files(unstored)}, which the script keeps open and does not append to."
+            cause = f"A lost node would lose the changes to {name_files(unstored)}, which the script keeps open."
             findings.append(Finding(cause, "Close such files regularly, use a volume, or set checkpoint.exclude."))
         if self._disk.unreadable:
             cause = (
                 f"{name_files(sorted(self._disk.unreadable))} cannot be stored, because the name is not valid UTF-8."
             )
             findings.append(Finding(cause, "Rename such files."))
-        if (doubtful := sorted(self._disk.journal.doubtful)) and not watcher.activity.steps:
-            cause = (
-                f"{name_files(doubtful)} was left in place, but may be only a part of a save that a crash has"
-                " interrupted."
-            )
-            findings.append(
-                Finding(
-                    cause, "If the script cannot load it, delete it. With checkpoint.pattern, the job moves it aside."
-                )
-            )
+        if self._disk.skipped:
+            cause = f"{name_files(sorted(self._disk.skipped))} is not stored, because the limit is {MAX_FILES:,} files."
+            findings.append(Finding(cause, "Add it to checkpoint.exclude, or pack its files into archives."))
         if missing := self.preparation.preparer.missing:
             cause = f"The checkpoint was restored without {name_files(missing)}, which no pod and no store has intact."
             findings.append(Finding(cause, "If the script needs these files, restart it from an older checkpoint."))

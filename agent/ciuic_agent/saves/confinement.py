@@ -7,7 +7,8 @@ can thus tell what a script has reported from what only the store says.
 
 Invariants:
 
-- A restore writes only below `checkpoint.directory`, a signed directory, or one that this pod's script has reported.
+- A restore writes only below `checkpoint.directory`, the workspace, a signed directory, or one that this pod's
+  script has reported.
 - It creates a link that leads elsewhere, such as to a base model, only if the script had created the same link.
 - A checkpoint with another directory is refused and kept. It is never skipped, which would silently lose progress.
 """
@@ -67,7 +68,7 @@ def confine_plan(
     trusted = [*known, *(directory for directory, signature in signed if signer.verify(signature, directory))]
     directories = plan.list_stage_directories()
     if not is_automatic:
-        directories += [plan.root, *plan.list_other_roots()]
+        directories += [plan.root, *plan.list_other_roots(), *filter(None, [plan.workspace])]
     for directory in directories:
         if not _is_trusted(directory, trusted):
             raise RestoreRefusedError(

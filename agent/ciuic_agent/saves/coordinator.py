@@ -55,6 +55,8 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     deleted: dict[str, CheckpointId] = {}
     """The saves that the script has deleted in slot 0, and that a stored checkpoint has replaced."""
     written: tuple[str, ...] = ()
+    unfinished: tuple[str, ...] = ()
+    """These two combine the views of all pods, once the ranks have ended."""
     is_final: bool = False
 
 
@@ -134,7 +136,8 @@ class Coordinator:
                     self._failures = self._failures + 1
             if all(view.ending for view in views) and (save is None or self._failures > 1):
                 written = tuple({path for view in views for path in view.written})
-                self.orders = replace(self.orders, written=written, is_final=True)
+                unfinished = tuple({path for view in views for path in view.unfinished})
+                self.orders = replace(self.orders, written=written, unfinished=unfinished, is_final=True)
         if self.orders != before:
             self._ask(lambda slot: self._pods[slot].look(self.orders))
         return True

@@ -2,7 +2,8 @@
 
 `checkpoint.directory` belongs to the job, and so does a stage's directory that was empty. Any other *discovered*
 directory may be a whole team's volume, so only the paths in it that the script's processes have written are ever
-listed.
+listed. The *workspace* of a job with `spec.code` belongs to the job too, except for caches and other mounts. It is on
+each pod's own disk, and may contain the checkpoint directories.
 
 Beside each directory, the job has a hidden one:
 
@@ -20,12 +21,15 @@ import fcntl
 import logging
 import math
 import os
+import re
 import shutil
 import threading
 import time
 import uuid
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
@@ -33,12 +37,13 @@ import msgspec
 import psutil
 
 from ciuic.ipc.checkpoint_directory import MAX_STAGES, STATE_PREFIX, BatchDigest
-from ciuic_agent.saves.patterns import find_container, find_match, is_within
+from ciuic_agent.interpreter import get_ready_marker
+from ciuic_agent.saves.patterns import find_container, find_match, is_within, is_within_any
 from ciuic_agent.saves.rules import UNKNOWN_VOLUME
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.parts import CheckpointPart, FileVersion, SaveKind, SaveRecord, read_version
+from ciuic_store.parts import CheckpointPart, FileVersion, SaveRecord, read_version
 from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
@@ -50,8 +55,10 @@ USAGE_SECONDS = 5.0
 """The use of a size limit is added up from the files, at most this often."""
 JOURNAL = "journal.json"
 _FICLONE = 0x40049409
-_PROCESS_FILES = ("*.lock", "*.pid", ".nfs*", ".fuse_hidden*")
+_PROCESS_FILES = re.compile(r".*\.(lock|pid)$|\.nfs|\.fuse_hidden")
 """Restoring one of these could keep the script from starting."""
+_CACHES = re.compile(r"__pycache__|\.(cache|git|triton|venv|.*_cache)|.*\.egg-info")
+_CACHE_TAGS = ("CACHEDIR.TAG", "pyvenv.cfg")
 
 
 class Journal(msgspec.Struct, kw_only=True):
@@ -68,15 +75,17 @@ class Journal(msgspec.Struct, kw_only=True):
     """Whether the job owns the whole of each directory. The one that was used last comes last."""
     written: set[str] = set()
     saves: dict[str, SaveRecord] = {}
-    untaken: dict[str, SaveKind] = {}
+    untaken: set[str] = set()
     """The saves that have not become a checkpoint yet."""
-    doubtful: set[str] = set()
-    """The files that a restart has left in place, because they may be a final model instead of half a save."""
+    unfetched: set[str] = set()
+    """The files of a framework's older saves that only the store has so far."""
     torn: set[str] = set()
     """The files that are being written."""
     unfinished: set[str] = set()
     """Those files, and the saves that are being written."""
     has_unfinished_save: bool = False
+    left: dict[str, FileVersion] | None = None
+    """The files below the unfinished paths once the last process has ended. Only a person changes them after that."""
     unused: set[str] = set()
     """The directories that must be empty again if the script starts without a save."""
     copies: dict[str, FileVersion] = {}
@@ -94,7 +103,11 @@ class Journal(msgspec.Struct, kw_only=True):
 class Disk:
     """All methods block and may raise OSError. Use them within `access`."""
 
-    def __init__(self, config: AgentConfig, slot: int) -> None:
+    def __init__(self, config: AgentConfig, slot: int, inputs: Mapping[str, str]) -> None:
+        """`inputs` has the digest of each uploaded file in the workspace."""
+        self.inputs = inputs
+        self.workspace = os.path.realpath(config.working_directory) if config.working_directory else ""
+        self._mounts = {mount.mountpoint for mount in psutil.disk_partitions(all=True)} if self.workspace else set()
         self._config = config
         self.slot = slot
         self._lock = threading.RLock()
@@ -107,6 +120,8 @@ class Disk:
         self.owned: set[str] = set()
         """The files that earlier attempts have written."""
         self.unreadable: set[str] = set()
+        self.skipped: set[str] = set()
+        """The directories that are not protected, because they have too many files."""
         self._probes: dict[str, str] = {}
         self._volume: tuple[Sequence[str], int] = ((), slot)
         self._measured_at = -math.inf
@@ -114,10 +129,15 @@ class Disk:
 
     @contextmanager
     def access(self) -> Iterator[None]:
-        with self._lock, watch_volume(self.root or self._config.checkpoint_directory or "the script's directory"):
+        with self._lock, watch_volume(self.base or self._config.checkpoint_directory or "the script's directory"):
             yield
 
     # --- Directories ---
+
+    @property
+    def base(self) -> str:
+        """The directory in which the script saves now, or else the workspace. Empty if nothing is watched."""
+        return self.root or self.workspace
 
     def open(self, directory: str, *, is_stage: bool = False, since_ns: float = math.inf) -> None:
         """Make the root that contains a directory the current one, or add it.
@@ -130,7 +150,7 @@ class Disk:
             if Path(directory).is_dir():
                 self.load_journal(self._config.job_uid)
         roots = self.journal.roots
-        root = self.find_root(directory)
+        root = self._find_directory(directory)
         if root is None:
             root = directory
             Path(root).mkdir(parents=True, exist_ok=True)
@@ -143,20 +163,24 @@ class Disk:
 
     def load_journal(self, job_uid: str) -> None:
         """Continue the journal of this slot's previous pod, if it is on the volume and belongs to the same run."""
-        journal = read_record(find_state_dir(self.home, job_uid) / str(self.slot) / JOURNAL, Journal)
+        journal = read_record(find_state_dir(self.home or self.workspace, job_uid) / str(self.slot) / JOURNAL, Journal)
         if journal is None or journal.run != self.journal.run:
             return
         roots = self.journal.roots  # A watcher may already refer to this mapping.
         roots.update(journal.roots)
         journal.roots = roots
         self.journal = journal
+        installed = read_version(get_ready_marker(Path(self.workspace))) if self.workspace else None
         for path, version in self.list_files().items():
-            if version.link or version.modified_ns >= journal.started_ns:
+            since_ns = journal.started_ns
+            if installed is not None and is_within(path, self.workspace):
+                since_ns = max(since_ns, installed.modified_ns)
+            if version.link or version.modified_ns >= since_ns:
                 self.owned.add(path)
 
     def store_journal(self) -> None:
         data = msgspec.json.encode(self.journal)
-        if self.home and data != self._stored_journal and self.write_record(JOURNAL, data):
+        if self.base and data != self._stored_journal and self.write_record(JOURNAL, data):
             self._stored_journal = data
 
     def write_record(self, name: str, data: bytes) -> bool:
@@ -178,23 +202,50 @@ class Disk:
 
     def is_empty(self, directory: str, since_ns: float = math.inf) -> bool:
         with suppress(OSError):
-            versions = filter(None, map(read_version, self._walk(directory, directory)))
-            return all(version.modified_ns >= since_ns for version in versions)
+            return all(version.modified_ns >= since_ns for version in self._walk(directory, directory).values())
         return False
 
-    def find_root(self, path: str) -> str | None:
+    def _find_directory(self, path: str) -> str | None:
         return next((root for root in tuple(self.journal.roots) if is_within(path, root)), None)
+
+    def list_roots(self) -> list[str]:
+        return [*self.journal.roots, *filter(None, [self.workspace])]
+
+    def find_root(self, path: str) -> str | None:
+        """Return the checkpoint directory that contains a path, or else the workspace if that does."""
+        return next((root for root in self.list_roots() if is_within(path, root)), None)
+
+    def is_persistent(self, path: str) -> bool:
+        return is_within_any(path, self._config.persistent_paths)
+
+    def is_apart(self, path: str) -> bool:
+        """Return whether a path is in the workspace, and that is on another disk than the checkpoint directory.
+
+        With `/data/output` on a shared volume, each pod still has its own `/workspace/train.log`, and loses it alone.
+        """
+        if not self.workspace or not self.root or self._find_directory(path) is not None:
+            return False
+        return self.is_persistent(self.root) or not is_within(self.root, self.workspace)
+
+    @property
+    def restored_marker(self) -> Path:
+        """This file exists once the workspace has got its stored files."""
+        return find_state_dir(self.workspace, self._config.job_uid) / "restored"
 
     def get_own_dir(self, path: str) -> Path:
         """Return this pod's hidden directory on the volume of a path."""
-        return find_state_dir(self.find_root(path) or self.home, self._config.job_uid) / str(self.slot)
+        return find_state_dir(self.find_root(path) or self.home or self.workspace, self._config.job_uid) / str(
+            self.slot
+        )
 
     def shorten(self, path: str) -> str:
         """Return the name by which all pods know a path, even if their roots differ."""
+        if not self.root:
+            return path
         return "." if path == self.root else path.removeprefix(f"{self.root}/")
 
     def expand(self, name: str) -> str:
-        return str(Path(self.root, name))
+        return os.path.normpath(os.path.join(self.root, name))  # noqa: PTH118 - `Path` is too slow for many files
 
     # --- Files ---
 
@@ -203,7 +254,7 @@ class Disk:
         written = self.journal.written
         count = len(self.journal.written)
         for path in sorted(set(paths) - written):
-            root = self.find_root(os.path.normpath(path))
+            root = self._find_directory(os.path.normpath(path))
             if root is not None and not self.journal.roots[root] and find_container(path, written) is None:
                 written.add(path)
         if len(written) > max(count, MAX_WRITTEN):
@@ -212,42 +263,63 @@ class Disk:
 
     def list_files(self) -> dict[str, FileVersion]:
         """List the regular files and symbolic links that the job may own."""
+        tops = [root for root, is_whole in self.journal.roots.items() if is_whole]
+        if self.workspace and not is_within_any(self.workspace, tops):
+            tops.append(self.workspace)
+        return self.list_below(*tops, *self.journal.written)
+
+    def list_below(self, *tops: str) -> dict[str, FileVersion]:
         files: dict[str, FileVersion] = {}
-        for top in (*(root for root, is_whole in self.journal.roots.items() if is_whole), *self.journal.written):
-            files |= self.list_below(top)
+        for top in tops:
+            root = self.find_root(top)
+            if root is None or (top != root and self._is_excluded(root, top)):
+                continue
+            if version := read_version(top):
+                files[top] = version
+            else:
+                files |= self._walk(root, top)
         return files
 
-    def list_below(self, top: str) -> dict[str, FileVersion]:
-        root = self.find_root(top)
-        if root is None or (top != root and self._is_excluded(root, top)):
-            return {}
-        if version := read_version(top):
-            return {top: version}
-        return {path: version for path in self._walk(root, top) if (version := read_version(path))}
+    def _walk(self, root: str, top: str) -> dict[str, FileVersion]:
+        """List a directory. If it has too many files, give up on the subdirectory that has most of them."""
+        files = {}
+        pending = [top]
+        counts: dict[str, int] = {}
+        total = 0
+        while pending:
+            parent = pending.pop()
+            entries = _list_directory(parent)
+            counts[parent] = len(entries)
+            total += len(entries)
+            if total > MAX_FILES:
+                self.skipped.add(_find_crowded_directory(top, counts))
+                return self._walk(root, top)
+            for entry in entries:
+                if self._is_excluded(root, entry.path) or entry.path in self.skipped:
+                    continue
+                if root == self.workspace and self._is_foreign_to_workspace(entry):
+                    continue
+                if entry.is_dir(follow_symlinks=False):
+                    pending.append(entry.path)
+                elif not _PROCESS_FILES.match(entry.name) and (version := read_version(entry.path)):
+                    files[entry.path] = version
+        return files
 
-    def _walk(self, root: str, top: str) -> Iterator[str]:
-        count = 0
-        for parent, directories, files in os.walk(top, onerror=self._raise_io_error):
-            directories[:] = [name for name in directories if not self._is_excluded(root, f"{parent}/{name}")]
-            count += len(directories) + len(files)
-            if count > MAX_FILES:
-                raise OSError(f"{top} has more than {MAX_FILES:,} files; list some directories in checkpoint.exclude")
-            yield from (f"{parent}/{name}" for name in directories)  # These may be links.
-            for name in files:
-                if find_match(name, _PROCESS_FILES) is None and not self._is_excluded(root, f"{parent}/{name}"):
-                    yield f"{parent}/{name}"
-
-    def _raise_io_error(self, error: OSError) -> None:
-        """An I/O error must not look like a deletion."""
-        if not isinstance(error, (FileNotFoundError, NotADirectoryError, PermissionError)):
-            raise error
+    def _is_foreign_to_workspace(self, entry: os.DirEntry[str]) -> bool:
+        """A checkpoint directory in the workspace is listed on its own."""
+        if entry.path in self._mounts:
+            return True
+        return entry.is_dir(follow_symlinks=False) and (self.journal.roots.get(entry.path) or is_cache(entry.path))
 
     def _is_excluded(self, root: str, path: str) -> bool:
         name = path.rpartition("/")[2]
         if name.startswith(STATE_PREFIX) or name == "__pycache__" or path == SCRATCH_PATH:
             return True
-        if find_match(path.removeprefix(f"{root}/"), self._config.excluded_paths) is not None:
+        patterns = self._config.excluded_paths
+        if patterns and find_match(path.removeprefix(f"{root}/"), patterns) is not None:
             return True
+        if path.isascii():
+            return False
         printable = os.fsencode(path).decode(errors="replace")
         if printable != path and len(self.unreadable) < MAX_WRITTEN:  # An index can only hold UTF-8.
             self.unreadable.add(printable)
@@ -293,7 +365,7 @@ class Disk:
 
     def measure_free_bytes(self, *, is_exact: bool = False) -> int:
         """Return the room on the file system, or within a limit for which the kubelet would evict the pod."""
-        root = next(path for path in (Path(self.root), *Path(self.root).parents) if path.exists())
+        root = next(path for path in (Path(self.base), *Path(self.base).parents) if path.exists())
         free_bytes = shutil.disk_usage(root).free
         limits = self._config.volume_limits
         mount = max((path for path in limits if root.is_relative_to(path)), key=len, default=None)
@@ -301,7 +373,7 @@ class Disk:
             return free_bytes
         if is_exact or time.monotonic() - self._measured_at > USAGE_SECONDS:
             sizes = {}
-            for path in (*self.list_files(), *map(str, self.get_own_dir(self.root).parent.rglob("*"))):
+            for path in (*self.list_files(), *map(str, self.get_own_dir(self.base).parent.rglob("*"))):
                 with suppress(FileNotFoundError):
                     status = os.lstat(path)
                     sizes[status.st_ino] = status.st_size
@@ -322,6 +394,38 @@ def find_state_dir(root: str, job_uid: str) -> Path:
     if not path.is_mount() and os.access(parent, os.W_OK):
         return path.with_name(f"{STATE_PREFIX}-{path.name}") / job_uid
     return path / STATE_PREFIX / job_uid
+
+
+def is_awaited(path: str) -> bool:
+    """Return whether a file is absent although the script has not deleted its directory."""
+    return not os.path.lexists(path) and Path(path).parent.is_dir()
+
+
+def is_cache(directory: str) -> bool:
+    """Return whether a directory has what a program can create again, such as `.cache` or a virtual environment."""
+    if _CACHES.fullmatch(directory.rpartition("/")[2]):
+        return True
+    return any(os.path.lexists(f"{directory}/{tag}") for tag in _CACHE_TAGS)
+
+
+def _list_directory(directory: str) -> list[os.DirEntry[str]]:
+    """Any other error is raised, because an I/O error must not look like a deletion."""
+    with suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(directory) as entries:
+        return list(islice(entries, MAX_FILES + 1))
+    return []
+
+
+def _find_crowded_directory(top: str, counts: Mapping[str, int]) -> str:
+    """Return the innermost directory below `top` with more than half of the entries. Raises OSError without one."""
+    totals = Counter[str]()
+    for directory, count in counts.items():
+        while directory != top:
+            totals[directory] += count
+            directory = directory.rpartition("/")[0]
+    crowded = [directory for directory, count in totals.items() if 2 * count > sum(counts.values())]
+    if not crowded:
+        raise OSError(f"{top} has more than {MAX_FILES:,} files; list most of them in checkpoint.exclude")
+    return max(crowded, key=len)
 
 
 def _may_cache_listings(root: str) -> bool:

@@ -80,11 +80,16 @@ class Declarations:
         if not self.pattern:
             return None
         root, relative = self._split(path)
-        match = find_match(relative, [self.pattern])
+        match = find_match(relative, [self.pattern]) if root else None
         return f"{root}/{match}" if match else None
 
     def is_marker(self, path: str) -> bool:
-        return fnmatchcase(self._split(path)[1] if "/" in self._marker else path.rpartition("/")[2], self._marker)
+        name = self._split(path)[1] if "/" in self._marker else path.rpartition("/")[2]
+        return fnmatchcase(name, self._marker) and self.is_in_directory(path)
+
+    def is_in_directory(self, path: str) -> bool:
+        """Return whether a path is in a checkpoint directory, and not just in the working directory."""
+        return find_container(path, self.roots) is not None
 
     def declares(self, path: str) -> bool:
         return self.is_marker(path) or self.find_entry(path) is not None

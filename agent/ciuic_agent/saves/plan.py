@@ -1,7 +1,8 @@
 """Works out which files of a checkpoint a pod needs and where they come from, and fetches them.
 
 With an unchanged topology, a pod skips the older saves of other pods and the files that only other ranks read. It
-fetches parts of those for which an adapter can tell what it needs.
+fetches parts of those for which an adapter can tell what it needs. Outside the checkpoint directories, it gets only its
+own files and those of pod 0.
 
 A plan has the paths that the store has named. It must pass `confinement.confine_plan` before anything is written.
 `restore.py` then decides which of the files in the script's directories make way for it.
@@ -72,6 +73,9 @@ class RestorePlan:
     stages: tuple[TrainingStage, ...]
     files: Mapping[str, RestoredFile]
     saves: Mapping[str, SaveRecord]
+    workspace: str = ""
+    has_deleted_save: bool = False
+    """Whether an update shows that the script has deleted its save without a successor."""
 
     @property
     def checkpoint(self) -> CheckpointId | None:
@@ -137,6 +141,24 @@ class RestorePlan:
         directories = tuple(f"{save}/" for save in self.list_checkpoint_paths())
         return self.files[path].entry.version.size_bytes > BLOCK_BYTES and path.startswith(directories)
 
+    def is_large_older_save(self, path: str) -> bool:
+        """Return whether a restart need not wait for a file, such as the optimizer in a Trainer's `checkpoint-100`."""
+        save = find_container(path, self.saves)
+        if save is None or self.saves[save].kind is not SaveKind.FRAMEWORK or self.is_required(path):
+            return False
+        return self.files[path].entry.version.size_bytes > BLOCK_BYTES
+
+    def yield_to_upload(self, inputs: Mapping[str, str]) -> "RestorePlan":
+        """Leave out the files that the user has changed since the upload over which the script wrote them.
+
+        An edited `config.yaml` then takes effect, but an uploaded `last.pt` never replaces the save.
+        """
+        files = dict(self.files)
+        for path in inputs.keys() & files.keys():
+            if inputs[path] != self.parts[files[path].slot].replaced_inputs.get(path) and not self.is_required(path):
+                del files[path]
+        return replace(self, files=files)
+
     def build_on(self, base: "RestorePlan | None") -> "RestorePlan":
         """Return an automatic save with the checkpoints of the earlier stages, which are part of the script's own
         checkpoint."""
@@ -146,8 +168,8 @@ class RestorePlan:
         return replace(self, stages=(*earlier, current))
 
     def list_other_roots(self) -> list[str]:
-        """Return the directories of files that are neither below the root nor in the directory of a stage."""
-        roots = [self.root, *self.list_stage_directories()]
+        """Return the directories of the files outside the root, the directories of the stages and the workspace."""
+        roots = [self.root, *self.list_stage_directories(), *filter(None, [self.workspace])]
         return sorted({path.rpartition("/")[0] for path in self.files if not is_within_any(path, roots)})
 
 
@@ -190,23 +212,25 @@ def build_plan(
     first = parts[min(parts)]
     volume = {slot, *members}
     has_same_topology = (first.nodes, first.world_size) == (config.nodes, config.nodes * config.ranks_per_node)
-    own_part = parts[slot] if has_same_topology else first
-    root = root or _choose_root(config, own_part.root, first)
+    own_part = parts.get(slot, first) if has_same_topology else first
+    root = root or _choose_root(config, own_part.root if own_part.has_directory else first.root, first)
 
     files: dict[str, RestoredFile] = {}
     for writer, part in sorted(parts.items(), key=lambda item: (volume.isdisjoint(item[1].slots), item[0])):
-        is_own = not volume.isdisjoint(part.slots) if has_same_topology else 0 in volume
-        older = {name for name, save in part.saves.items() if save.kind >= SaveKind.DECLARED} - {*part.kept}
+        is_on_volume = not volume.isdisjoint(part.slots) if has_same_topology else 0 in volume
+        older = {name: save for name, save in part.saves.items() if save.kind >= SaveKind.DECLARED}
         for name, entry in part.files.items():
-            is_in_older_save = entry.role is not FileRole.SAVE and find_container(name.rpartition("/")[0], older)
-            if is_in_older_save and not is_own:
+            is_outside = has_same_topology and _is_outside_directories(part, name)
+            is_own = writer == slot if is_outside else is_on_volume
+            if not is_own and ((is_outside and writer != 0) or _is_in_older_save(part, older, name)):
                 continue
             is_foreign = has_same_topology and not is_own and not entry.version.link
             is_remote = is_foreign and _can_fetch_later(config, first, name)
-            path = str(Path(root, name))
-            if path not in files or (first.prefers_newest and entry.step > files[path].entry.step):
+            path = os.path.normpath(os.path.join(root, name))  # noqa: PTH118 - `Path` is too slow for many files
+            is_newer = path in files and first.prefers_newest and entry.step > files[path].entry.step
+            if path not in files or is_newer or (is_outside and is_own):
                 saved = saved_parts[writer].files.get(name) if writer in saved_parts else None
-                is_of_update = saved is None or saved.version != entry.version
+                is_of_update = saved is None or saved.version != entry.version or saved.crc32s not in ((), entry.crc32s)
                 files[path] = RestoredFile(
                     entry=entry, slot=writer, name=name, is_own=is_own, is_remote=is_remote, is_of_update=is_of_update
                 )
@@ -217,8 +241,29 @@ def build_plan(
         stages = (*own_part.stages[:-1], *(replace(stage, checkpoint=name) for stage in own_part.stages[-1:]))
     saves = {str(Path(root, path)): save for path, save in own_part.saves.items()}
     return RestorePlan(
-        part=first, parts=parts, fetcher=fetcher, root=root, name=name, stages=stages, files=files, saves=saves
+        part=first,
+        parts=parts,
+        fetcher=fetcher,
+        root=root,
+        name=name,
+        stages=stages,
+        files=files,
+        saves=saves,
+        workspace=first.workspace if config.working_directory else "",
     )
+
+
+def _is_outside_directories(part: CheckpointPart, name: str) -> bool:
+    is_in_workspace = bool(part.workspace) and is_within(name, part.workspace)
+    return is_in_workspace and find_container(name, part.signed_directories) is None
+
+
+def _is_in_older_save(part: CheckpointPart, saves: Mapping[str, SaveRecord], name: str) -> bool:
+    """A single file counts only if a framework has saved it, because a pattern such as `*.pt` matches `best.pt` too."""
+    save = find_container(name, saves)
+    if save is None or save in part.kept or part.files[name].role is FileRole.SAVE:
+        return False
+    return save != name or saves[save].kind is SaveKind.FRAMEWORK
 
 
 def _relocate_stages(first: CheckpointPart, own: CheckpointPart, root: str) -> tuple[TrainingStage, ...]:

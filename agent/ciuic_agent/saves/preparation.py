@@ -19,6 +19,7 @@ import os
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -34,6 +35,7 @@ from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
 from ciuic_agent.saves import rules
 from ciuic_agent.saves.confinement import PathSigner, confine_plan
 from ciuic_agent.saves.disk import Disk
+from ciuic_agent.saves.patterns import is_pointer, is_within_any
 from ciuic_agent.saves.plan import RestorePlan, build_plan, open_stored, place_files
 from ciuic_agent.saves.restore import Outcome, Preparer, describe_leftovers
 from ciuic_agent.saves.staging import StagingArea
@@ -41,10 +43,11 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Finding
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreUnreachableError
+from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.file_tier import FileTier
-from ciuic_store.locations import Fetcher, Location
+from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileRole
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.tiers import list_missing
 from ciuic_store.volume_watch import watch_volume
@@ -93,7 +96,7 @@ class Preparation:
         self.preparer = Preparer(disk, staging, directive.attempt, None)
         self.outcome: Outcome | None = None
         self.deferred: list[str] = []
-        """The files that are fetched once the ranks train, or wait for them."""
+        """The files of the script's own last save that are fetched once the ranks train, or wait for them."""
         self.marks: tuple[str, ...] = ()
         self.automatic: RestorePlan | None = None
         self.base: CheckpointId | None = None
@@ -108,7 +111,7 @@ class Preparation:
         storage.sweep()
         group.begin_attempt(directive.attempt, directive.slot)
         disk.forget_probes()
-        for root in disk.journal.roots:
+        for root in disk.list_roots():
             shutil.rmtree(disk.get_own_dir(root) / "fetched", ignore_errors=True)
         staging.discard(lambda checkpoint: not is_on_lineage(checkpoint, directive.attempt, directive.lineage))
 
@@ -160,10 +163,8 @@ class Preparation:
         members = rules.list_members(volumes, slot) if volumes else (slot,)
         neighbors = [pods[member] for member in members] if volumes else [own]
 
-        if len(members) > 1 and plan is not None:
-            plan = self.confine(build_plan(self._config, plan.fetcher, plan.parts, slot, members=members))
-        elif len(members) == 1 and not own.has_survived and not keeps_files:
-            plan = self._add_update(plan)
+        if not keeps_files:
+            plan = self._add_updates(plan, members, has_survived=any(pod.has_survived for pod in neighbors))
         is_unloaded = automatic is not None and len(automatic.stages) == 1 and not self._config.resume_args
         if plan is not None and is_unloaded:
             plan = plan.skip_foreign_state()
@@ -172,7 +173,7 @@ class Preparation:
             dict.fromkeys(mark for item in (*pods, *(plan.parts.values() if plan else ())) for mark in item.marks)
         )
 
-        if keeps_files or not disk.root or slot != members[0]:
+        if keeps_files or not disk.base or slot != members[0]:
             self.outcome = Outcome()
         elif not volumes or rules.UNKNOWN_VOLUME in volumes:
             self.outcome = self.preparer.list_missing()
@@ -223,7 +224,7 @@ class Preparation:
 
     def confine(self, plan: RestorePlan, *, is_automatic: bool = False) -> RestorePlan:
         """Check a plan against the directories of this job. See `confine_plan`."""
-        known = [*self.disk.journal.roots, *map(os.path.realpath, filter(None, [self._config.checkpoint_directory]))]
+        known = [*self.disk.list_roots(), *map(os.path.realpath, filter(None, [self._config.checkpoint_directory]))]
         return confine_plan(plan, PathSigner(self.directive.path_key), known, is_automatic=is_automatic)
 
     def _open_directories(self, fetcher: Fetcher | None) -> RestorePlan | None:
@@ -245,45 +246,92 @@ class Preparation:
 
     def _watch(self, plan: RestorePlan) -> None:
         stage_directories = plan.list_stage_directories()
-        for directory in (*stage_directories, *plan.list_other_roots(), plan.root):
+        directories = [*stage_directories, *plan.list_other_roots()]
+        if plan.root != plan.workspace or plan.part.has_directory:
+            directories.append(plan.root)
+        for directory in directories:
             self.disk.open(directory, is_stage=directory in stage_directories)
         self.disk.add_written([*plan.saves, *plan.files])
 
-    def _add_update(self, plan: RestorePlan | None) -> RestorePlan | None:
-        """Give a new disk the logs and results that the slot's previous pod has stored since the checkpoint."""
-        directive = self.directive
-        if self._repository is None or not self.disk.root or directive.attempt <= max(1, directive.run_start):
-            return plan
-        token = plan.part.token if plan else NO_CHECKPOINT
-        update = self._repository.open_update(directive.slot, token, directive.run_start, self._is_needed)
-        if update is None or not self._continues(update, plan):
-            return plan
+    def _add_updates(
+        self, plan: RestorePlan | None, members: tuple[int, ...], *, has_survived: bool
+    ) -> RestorePlan | None:
+        """Plan the restore for all pods on the volume. A new disk also gets what was stored since the checkpoint."""
+        disk = self.disk
+        slot = self.directive.slot
+        parts = plan.parts if plan else {}
         fetcher = plan.fetcher if plan else Fetcher()
-        fetcher.add_update(directive.slot, update)
-        updates = {directive.slot: update.part}
-        plan = self.confine(
-            build_plan(self._config, fetcher, plan.parts if plan else {}, directive.slot, updates=updates)
-        )
-        self._watch(plan)
-        return plan
+        slots = set()
+        if not has_survived:
+            slots = {0, *members}
+        elif disk.workspace and not disk.restored_marker.exists():
+            slots = {0, slot}
+        updates = self._read_updates(sorted(slots), plan.part if plan else None, fetcher)
+        if not parts and not updates:
+            return None
+        for writer, update in updates.items():
+            updates[writer] = self._merge_update(update, parts.get(writer), has_survived=has_survived)
+        if plan is None or updates or len(members) > 1:
+            plan = self.confine(build_plan(self._config, fetcher, parts, slot, members=members, updates=updates))
+            self._watch(plan)
+        saved = [name for part in parts.values() for name, entry in part.files.items() if entry.role is FileRole.SAVE]
+        has_deleted_save = bool(saved) and not any(name in part.files for part in plan.parts.values() for name in saved)
+        return dataclasses.replace(plan, has_deleted_save=has_deleted_save).yield_to_upload(disk.inputs)
 
-    def _continues(self, update: Location, plan: RestorePlan | None) -> bool:
-        part = update.part
-        config = self._config
-        has_same_size = (part.nodes, part.world_size) == (config.nodes, config.nodes * config.ranks_per_node)
-        return has_same_size and part.token == (plan.part.token if plan else NO_CHECKPOINT)
+    def _read_updates(
+        self, slots: Sequence[int], saved: CheckpointPart | None, fetcher: Fetcher
+    ) -> dict[int, CheckpointPart]:
+        size = (self._config.nodes, self._config.nodes * self._config.ranks_per_node)
+        if self._repository is None or (saved is not None and (saved.nodes, saved.world_size) != size):
+            return {}
+        token = saved.token if saved else NO_CHECKPOINT
+        read = partial(
+            self._repository.open_update, token=token, run_start=self.directive.run_start, is_needed=self._is_needed
+        )
+        updates = {}
+        for slot, location in zip(slots, run_concurrently(read, slots), strict=True):
+            if location is not None and (location.part.nodes, location.part.world_size) == size:
+                fetcher.add_update(slot, location)
+                updates[slot] = location.part
+        return updates
+
+    def _merge_update(
+        self, update: CheckpointPart, saved: CheckpointPart | None, *, has_survived: bool
+    ) -> CheckpointPart:
+        """Return the files that a new disk gets from a pod's update and from its part of the checkpoint.
+
+        These are those of the update, unless the save must be exactly that of the checkpoint. An adapter loads it by
+        its name, and the pods that have kept their disks go back to it.
+        """
+        files = dict(update.files)
+        if saved is None:
+            files = {name: files[name] for name in files if not is_within_any(update.get_path(name), update.unused)}
+        elif has_survived:
+            files = {name: files[name] for name in files if self.disk.is_apart(update.get_path(name))}
+            files |= {
+                name: entry for name, entry in saved.files.items() if not self.disk.is_apart(saved.get_path(name))
+            }
+        elif saved.stages or len(saved.slots) < saved.nodes:
+            for name, entry in saved.files.items():
+                is_present = name in files and (entry.role.is_saved or is_pointer(name))
+                if entry.role is FileRole.SAVE or is_present:
+                    files[name] = entry
+        return replace(update, files=files)
 
     def _write_share(self, plan: RestorePlan, outcome: Outcome, members: tuple[int, ...], *, may_defer: bool) -> None:
         """Write the outdated files of this pod's own part, and a share of those whose pod is on another volume."""
         slot = self.directive.slot
-        share = []
-        for path in map(self.disk.expand, outcome.outdated):
+        share = self.preparer.list_lost_workspace()
+        for path in filter(plan.files.__contains__, map(self.disk.expand, outcome.outdated)):
             writer = plan.files[path].slot
             if slot != (writer if writer in members else members[writer % len(members)]):
                 continue
-            if may_defer and plan.is_deferrable(path) and not os.path.lexists(path):
+            is_deferred = may_defer and plan.is_deferrable(path)
+            if (is_deferred or plan.is_large_older_save(path)) and not os.path.lexists(path):
                 Path(path).parent.mkdir(parents=True, exist_ok=True)
-                self.deferred.append(path)
+                self.preparer.unfetched.add(path)
+                if is_deferred:
+                    self.deferred.append(path)
             else:
                 share.append(path)
         self.preparer.write(share)

@@ -71,6 +71,9 @@ class ProcessObserver:
         """The progress of each local rank. With Ray, there is one entry for the whole pod."""
         self._cluster = ClusterProgress(attempt_dir)
         self.uses_ray = False
+        self._writers: dict[str, int] = {}
+        self.interrupted: set[str] = set()
+        """The files that `list_open_files` no longer finds because their process has ended."""
         self._seen_pids: set[int] = set()
         self._outlived_pids: set[int] = set()
 
@@ -206,13 +209,24 @@ class ProcessObserver:
     def list_open_files(self, is_watched: Callable[[str], object]) -> dict[str, Access]:
         """Return the watched files that a process of the script has open for writing."""
         files: dict[str, Access] = {}
+        writers = {}
         for pid in procfs.list_descendants(os.getpid()):
             with suppress(OSError):  # The process may have just exited.
                 for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                     target = procfs.read_link(pid, f"fd/{descriptor.name}")
                     if target and is_watched(target) and (access := _read_access(pid, descriptor.name)):
                         files[target] = max(access, files.get(target, access))
+                        writers[target] = pid
+        self.interrupted = {path for path, pid in self._writers.items() if path not in files and _has_ended(pid)}
+        self._writers = writers
         return files
+
+
+def _has_ended(pid: int) -> bool:
+    """The kernel closes all files of a dying process, which can be seconds before it is reaped."""
+    with suppress(OSError):
+        return not any(Path(f"/proc/{pid}/fd").iterdir())
+    return True
 
 
 def _read_access(pid: int, descriptor: str) -> Access | None:

@@ -1,11 +1,11 @@
 """Prepares the script's directories for an attempt, while no rank is running.
 
-A new disk gets all files of the checkpoint. A disk that has survived is left alone, as in a plain Job, except that
-these saves are *undone*:
+A new disk gets all files of the last stored version. A disk that has survived is left alone, as in a plain Job, except
+that these saves are *undone*:
 
-- One that was seen unfinished.
-- One that the operator has passed over, or a declared one that never became a checkpoint.
-- If the pods have several disks, any later save, because the other disks may lack their part of it.
+- One that is provably unfinished; see `Watcher._record_unfinished`.
+- One that the operator has gone back from, as with `restart --from-step`.
+- If the pods have several disks, one that has not become a checkpoint, because a lost disk had its other part.
 
 Undoing a save moves its files aside, and puts back the files of the checkpoint that it has replaced, including
 pointers. Nothing is undone unless the pods know which of them share the volume.
@@ -31,7 +31,7 @@ from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import FileRole, FileVersion, SaveKind, read_version
+from ciuic_store.parts import FileRole, FileVersion, read_version
 
 logger = logging.getLogger(__name__)
 
@@ -72,12 +72,17 @@ def describe_leftovers(disk: Disk, directive: Directive, checkpoint: CheckpointI
         is_newer = checkpoint is None or other > checkpoint or other.attempt > checkpoint.attempt
         return is_newer and not is_on_lineage(other, directive.attempt, directive.lineage)
 
+    def name(paths: Iterable[str]) -> tuple[str, ...]:
+        return tuple(disk.shorten(path) for path in paths if not disk.is_apart(path))
+
     passed_over = [path for path, save in journal.saves.items() if is_passed_over(save.checkpoint)]
-    passed_over += [path for path, kind in journal.untaken.items() if kind >= SaveKind.DECLARED]
     later = list(journal.untaken)
+    if passed_over:
+        passed_over += later
     if checkpoint is None and not journal.is_refilled:  # The script starts as it would by itself.
         later = [] if directive.keep.pins.abandoned else [*later, *passed_over]
         passed_over = []
+    is_untouched = journal.left is None or journal.left == disk.list_below(*journal.unfinished)
     # A disk that has never had the checkpoint is like a new one. The job may have gone back, and then forward again.
     has_survived = journal.attempt > 0
     if checkpoint is not None:
@@ -86,11 +91,11 @@ def describe_leftovers(disk: Disk, directive: Directive, checkpoint: CheckpointI
         )
     return Leftovers(
         has_survived=has_survived,
-        unfinished=tuple(map(disk.shorten, journal.unfinished)),
-        passed_over=tuple(map(disk.shorten, passed_over)),
-        later=tuple(map(disk.shorten, later)),
-        unused=tuple(map(disk.shorten, journal.unused)) if checkpoint is None and not journal.untaken else (),
-        must_rewind=journal.has_unfinished_save or is_passed_over(journal.newest),
+        unfinished=name(journal.unfinished) if is_untouched else (),
+        passed_over=name(passed_over),
+        later=name(later),
+        unused=name(journal.unused) if checkpoint is None and not journal.untaken else (),
+        must_rewind=(journal.has_unfinished_save and is_untouched) or is_passed_over(journal.newest),
         step=journal.newest.step if journal.newest else -1,
         marks=journal.marks,
     )
@@ -107,6 +112,8 @@ class Preparer:
         self._files = {path: file for path, file in plan.files.items() if not file.is_remote} if plan else {}
         self.missing: list[str] = []
         """The files besides the save that no place has anymore."""
+        self.unfetched: set[str] = set()
+        """The files that the ranks start without."""
 
     # --- Deciding, in the first pod of a volume ---
 
@@ -121,10 +128,6 @@ class Preparer:
         undone = self._move_saves((name for pod in pods for name in pod.passed_over), "the job has passed over it")
         if has_other_disks:
             undone |= self._move_saves((name for pod in pods for name in pod.later), "other pods may lack their part")
-        later = self._disk.journal.doubtful.union(self._disk.expand(name) for pod in pods for name in pod.later)
-        self._disk.journal.doubtful = set(filter(os.path.lexists, later - self._files.keys()))
-        for path in sorted(self._disk.journal.doubtful):
-            logger.warning("leaving %s as it is, although its save was not seen to finish", path)
         for directory in {self._disk.expand(name) for pod in pods for name in pod.unused}:
             self._move_aside(self._list_own_files(directory), "the directory has no save, and may have to be empty")
             for child in Path(directory).glob("*"):
@@ -134,40 +137,48 @@ class Preparer:
             self._move_aside(pointers, "it may point to a save that was undone")
         if self._plan is None:
             return Outcome()
+        must_rewind = bool(undone) or any(pod.must_rewind for pod in pods)
         # The directory of another torn file may be one that the script expects to exist.
-        is_of_save = any(pod.must_rewind for pod in pods) or not unfinished.isdisjoint(self._files)
-        for path in undone | unfinished if is_of_save else undone:
+        for path in undone | unfinished if must_rewind else undone:
             self._remove_empty_parents(path)
         if not any(pod.has_survived for pod in pods):
-            return Outcome(self._name(path for path in self._files if self._differs(path)))
+            return Outcome(self._name(filter(self._differs, self._files)), self._plan.has_deleted_save)
 
-        saved = [path for path, file in self._files.items() if file.entry.role is FileRole.SAVE and file.is_own]
-        replaced = [path for path in saved if self._differs(path)]
-        deleted = [path for path in saved if not os.path.lexists(path)]
-        must_rewind = bool(undone or (unfinished and deleted)) or any(pod.must_rewind for pod in pods)
-        if saved and deleted == saved and not (must_rewind or has_other_disks or self._plan.stages):
-            logger.warning(
-                "checkpoint %s is not restored, because the script has deleted it", self._plan.part.checkpoint
-            )
-            return Outcome(is_withdrawn=not any(pod.later for pod in pods))
-        if self._plan.name or has_other_disks:
-            must_rewind |= bool(replaced)
-        elif replaced and not must_rewind:
-            logger.info("leaving %s as it is, because the script has finished it after the checkpoint", replaced[0])
-        if has_other_disks:  # An older save may have been overwritten on only some disks.
-            older = [
-                path for path, file in self._files.items() if file.entry.role is FileRole.OLDER_SAVE and file.is_own
-            ]
-            undone |= {path for path in older if os.path.lexists(path) and self._differs(path)}
+        saved = self._list_saved(FileRole.SAVE)
+        if has_other_disks:  # A save may have been overwritten on only some disks.
+            must_rewind |= any(map(self._differs, saved))
+            undone |= set(filter(self._differs, filter(os.path.lexists, self._list_saved(FileRole.OLDER_SAVE))))
+        if saved and not must_rewind and not any(map(os.path.lexists, saved)):
+            if not self._plan.stages:
+                logger.warning("checkpoint %s is not restored, because it was deleted", self._plan.part.checkpoint)
+                return Outcome(is_withdrawn=not any(pod.later for pod in pods))
+            self._refuse_removed_save(self._plan)
         outdated = (path for path in self._files if self._is_outdated(path, unfinished | undone, must_rewind))
         return Outcome(self._name(outdated))
+
+    def _list_saved(self, role: FileRole) -> list[str]:
+        paths = (path for path, file in self._files.items() if file.entry.role is role and file.is_own)
+        return [path for path in paths if not self._disk.is_apart(path)]
+
+    def _refuse_removed_save(self, plan: RestorePlan) -> None:
+        """Make the job go back if a person has deleted `checkpoint-500` while it was stopped, and kept an older one."""
+        journal = self._disk.journal
+        was_left_in_place = journal.left is not None and plan.name in journal.saves
+        if was_left_in_place and not os.path.lexists(plan.name) and any(map(os.path.lexists, journal.saves)):
+            raise DamagedCheckpointError(f"{plan.name} was deleted while no rank was running")
 
     def list_missing(self) -> Outcome:
         """Return what can be written without knowing who else uses the volume."""
         return Outcome(self._name(path for path in self._files if not os.path.lexists(path)))
 
     def _name(self, paths: Iterable[str]) -> tuple[str, ...]:
-        return tuple(map(self._disk.shorten, paths))
+        return tuple(self._disk.shorten(path) for path in paths if not self._disk.is_apart(path))
+
+    def list_lost_workspace(self) -> list[str]:
+        """Return what a new workspace lacks, if it does not share the fate of the checkpoint directory."""
+        if not self._disk.workspace or self._disk.restored_marker.exists():
+            return []
+        return list(filter(self._differs, filter(self._disk.is_apart, self._files)))
 
     def _differs(self, path: str) -> bool:
         entry = self._files[path].entry
@@ -180,8 +191,8 @@ class Preparer:
         file = self._files[path]
         if path in moved:
             return True
-        if not os.path.lexists(path):  # The script may have deleted it on purpose.
-            is_required = self._plan.is_required(path) and (must_rewind or bool(self._plan.name))
+        if not os.path.lexists(path):  # The script may have deleted it on purpose, but an adapter cannot do without it.
+            is_required = self._plan.is_required(path) and (must_rewind or bool(self._plan.stages))
             return not file.is_own or is_required or (must_rewind and is_pointer(path))
         follows_save = file.entry.role in (FileRole.SAVE, FileRole.AUXILIARY) or is_pointer(path)
         return follows_save and (must_rewind or not file.is_own) and self._differs(path)
@@ -212,7 +223,7 @@ class Preparer:
     def _remove_empty_parents(self, path: str) -> None:
         with suppress(OSError):
             for parent in Path(path).parents:
-                if self._disk.find_root(str(parent.parent)) is None:
+                if self._disk.find_root(str(parent)) in (None, str(parent)):
                     return
                 parent.rmdir()
 
@@ -241,7 +252,7 @@ class Preparer:
         names = sorted(map(disk.shorten, files))
         if len(names) > MAX_LOGGED_NAMES:
             names[MAX_LOGGED_NAMES:] = [f"and {len(names) - MAX_LOGGED_NAMES} more"]
-        place = disk.get_own_dir(disk.root).with_name("moved")
+        place = disk.get_own_dir(disk.base).with_name("moved")
         logger.warning("moved %s from %s to %s, because %s", ", ".join(names), disk.root, place, reason)
 
     def _count_saved_bytes(self) -> int:
@@ -250,7 +261,7 @@ class Preparer:
     def _delete_old_moves(self, newest_step: int) -> None:
         """Keep the newest moves, and the one with the highest step until training has reached that step again."""
         disk = self._disk
-        directories = {disk.get_own_dir(root).with_name("moved") for root in disk.journal.roots}
+        directories = {disk.get_own_dir(root).with_name("moved") for root in disk.list_roots()}
         present = {path.name for directory in directories for path in directory.glob("*")}
         moved = {attempt: step for attempt, step in sorted(disk.journal.moved.items()) if str(attempt) in present}
         highest = max(reversed(moved), key=moved.__getitem__, default=None)
@@ -330,7 +341,9 @@ class Preparer:
         journal.has_unfinished_save = False
         journal.unfinished = set()
         journal.torn = set()
-        journal.untaken = {}
+        journal.untaken = set()
+        journal.left = None
+        journal.unfetched = self.unfetched | (journal.unfetched & self._files.keys())
         journal.unused = set()
         journal.newest = plan.checkpoint if plan else None
         journal.saves = {}
@@ -343,6 +356,9 @@ class Preparer:
                     journal.copies[path] = read_version(path) or file.entry.version
         journal.copies = {path: version for path, version in journal.copies.items() if path in self._files}
         self._disk.store_journal()
+        if self._disk.workspace:
+            self._disk.restored_marker.parent.mkdir(parents=True, exist_ok=True)
+            self._disk.restored_marker.touch()
 
 
 def remove_empty_directories(top: str) -> None:

@@ -9,8 +9,9 @@ The first row that applies decides:
 | Written through the hook, as by `torch.save` | All ranks have completed a later step. |
 | Matched by the pattern, or any other change | The same, and its files are closed and unchanged. |
 
-Without steps, a quiet period takes the place of the later step. A clean exit completes any save. After a kill, a save
-counts only if each of its files was seen to finish, and it lacks none that the previous saves had.
+Without steps, a quiet period takes the place of the later step. Once all ranks have ended, in whatever way, every save
+is complete unless it is provably unfinished. A loop that is killed between `last.pt` and `best.pt` therefore keeps its
+new `last.pt`, as it would on a volume.
 """
 
 import enum
@@ -23,7 +24,7 @@ import msgspec
 
 from ciuic.ipc.checkpoint_directory import Save, Scope, TrainingStage
 from ciuic.protocol.records import Finding
-from ciuic_agent.checkpoints.source import Ending
+from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.parts import FileEntry, SaveKind
 
@@ -50,13 +51,10 @@ class Changes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The highest step of the pod's ranks when the first and the last file were seen to change."""
     quiet_seconds: float = PATIENCE_SECONDS
     has_open_file: bool = False
-    is_restless: bool = False
+    is_volatile: bool = False
     """Whether files change in every step or quiet period, so that waiting would never end."""
-    is_calm: bool = True
-    """Whether this is as good a moment as restless files have."""
-    are_finished: bool = True
-    """Whether each file was closed by the script, and not by a kill."""
-    lack_files: bool = False
+    lacks_part: bool = False
+    """Whether the pod has no files or no marker now, although it had them in the previous save."""
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -75,6 +73,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ending: Ending | None = None
     is_saving: bool = False
     """Whether a process is writing a reported save, or was killed in one."""
+    is_torn: bool = False
+    """Whether a file of a declared or observed save was open for writing at a kill."""
     report: Save | None = None
     """The newest reported save that has not been taken."""
     stages: tuple[TrainingStage, ...] = ()
@@ -89,7 +89,9 @@ class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The declared saves that the script has deleted."""
     written: tuple[str, ...] = ()
     """The paths that the processes have written in a discovered directory. They are sent once the ranks have
-    succeeded."""
+    ended."""
+    unfinished: tuple[str, ...] = ()
+    """The paths of a save that the end of the ranks has provably cut off."""
 
 
 class Settings(NamedTuple):
@@ -148,7 +150,7 @@ def find_complete_save(views: Sequence[View], settings: Settings) -> CompleteSav
     has_changes = any(view.changes.exist for view in views)
     if any(view.changes.has_marker for view in views):
         completion, reason = _judge_marker(views)
-    elif settings.has_marker:
+    elif settings.has_marker or any(view.is_torn for view in views):
         return None
     elif report is not None:
         completion, reason = _judge_report(views, report)
@@ -158,6 +160,9 @@ def find_complete_save(views: Sequence[View], settings: Settings) -> CompleteSav
         return None
     if completion is Completion.WAITING:
         return None
+
+    if _has_failed(views) and (is_named or report is not None) and any(view.changes.lacks_part for view in views):
+        return None  # For example, pod 1 has crashed before it began its shard.
 
     if is_named or (report is not None and report.is_declared):
         kind = SaveKind.DECLARED
@@ -173,9 +178,8 @@ _WAITING = Completion.WAITING, ""
 
 
 def _judge_marker(views: Sequence[View]) -> tuple[Completion, str]:
+    """A marker such as `step-20/DONE` ends its save at once, unless a file of the save has changed after it."""
     is_marker_last = all(view.changes.is_marker_last for view in views)
-    if _was_killed(views) and not is_marker_last:
-        return _WAITING
     # Each pod may write a marker of its own, so several pods also wait for the next step.
     needs_step = len(views) > 1 and _find_lowest_step(views) is not None and _measure_quiet(views) < QUIET_SECONDS
     if needs_step or not is_marker_last:
@@ -187,6 +191,7 @@ def _judge_marker(views: Sequence[View]) -> tuple[Completion, str]:
 
 
 def _judge_report(views: Sequence[View], report: Save) -> tuple[Completion, str]:
+    """A loop may follow `torch.save(model)` with `torch.save(optimizer)`, so only its next step ends the save."""
     may_go_on = report.is_background and _measure_quiet(views) < BACKGROUND_QUIET_SECONDS
     if _have_passed(views, report.observed_step or 0) and not may_go_on:
         return Completion.CONFIRMED, "the ranks have moved on"
@@ -194,36 +199,32 @@ def _judge_report(views: Sequence[View], report: Save) -> tuple[Completion, str]
 
 
 def _judge_changes(views: Sequence[View]) -> tuple[Completion, str]:
+    """Files such as `state.pkl` are complete after the next step. A new `sample-N.png` in every step never is."""
     changes = [view.changes for view in views]
     if any(item.has_open_file for item in changes):
         return _WAITING
-    if any(item.is_restless for item in changes) and not any(view.ending for view in views):
-        if all(item.is_calm for item in changes):
-            return Completion.ASSUMED, "its files change all the time"
-    elif _have_passed(views, max(item.step_after for item in changes)) and _measure_quiet(views) > 0:
+    if any(item.is_volatile for item in changes) and not any(view.ending for view in views):
+        return Completion.ASSUMED, "its files change all the time"
+    if _have_passed(views, max(item.step_after for item in changes)) and _measure_quiet(views) > 0:
         return Completion.CONFIRMED, "its files are closed and the ranks have moved on"
     return _judge_without_step(views)
 
 
 def _judge_without_step(views: Sequence[View]) -> tuple[Completion, str]:
-    changes = [view.changes for view in views]
-    if any(item.has_open_file for item in changes):
+    """No step follows the save of a SIGTERM handler, or of a script that only prepares data."""
+    if any(view.changes.has_open_file for view in views):
         return _WAITING
-    if _was_killed(views):
-        is_whole = all(item.are_finished and not item.lack_files for item in changes)
-        if is_whole and all(view.ending for view in views):
-            return Completion.ASSUMED, "its files were finished before the ranks ended"
-        return _WAITING
+    has_failed = _has_failed(views)
     if all(view.ending for view in views):
-        return Completion.CONFIRMED, "the ranks have exited cleanly"
+        return Completion.ASSUMED if has_failed else Completion.CONFIRMED, "the ranks have ended"
     needed_seconds = QUIET_SECONDS if _find_lowest_step(views) is None else PATIENCE_SECONDS
-    if _measure_quiet(views) >= needed_seconds and not any(item.is_restless for item in changes):
+    if _measure_quiet(views) >= needed_seconds and not has_failed:
         return Completion.ASSUMED, f"nothing has changed for {needed_seconds:.0f} s"
     return _WAITING
 
 
-def _was_killed(views: Sequence[View]) -> bool:
-    return any(view.ending is Ending.KILLED for view in views)
+def _has_failed(views: Sequence[View]) -> bool:
+    return any(view.ending in FAILURES for view in views)
 
 
 def _measure_quiet(views: Sequence[View]) -> float:

@@ -5,8 +5,9 @@ Lifecycle of an attempt:
 1. `verify` lets the previous attempt take its last save, and lists the parts that this pod holds.
 2. `prepare` restores the selected checkpoint; see `preparation.py`.
 3. While the ranks run, `attempt.py` takes checkpoints. The uploader stores each pod's part, and between two checkpoints
-   an *update* of it with the logs and results since. An update is no progress, and the operator never hears of it.
-4. The other files that the ranks have left are outputs; see `checkpoints/outputs.py`.
+   an *update* of it with the logs, results and deletions since. An update is no progress.
+4. When the last process has ended, a final update has the directories as they are. A pod that leaves waits for its
+   upload. A restart in the same pod does not, and cancels it.
 
 The event loop only reads attributes, which are replaced as a whole. It never takes the lock, since a volume can block.
 """
@@ -14,7 +15,7 @@ The event loop only reads attributes, which are replaced as a whole. It never ta
 import os
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,15 +27,15 @@ from ciuic_agent.checkpoints.source import (
     CheckpointSource,
     Ending,
     SourceDamagedError,
-    SourceOutputs,
     Upload,
     UploadContext,
     finishing_upload,
 )
 from ciuic_agent.peers.group import PodGroup
-from ciuic_agent.saves.attempt import UPDATE_SECONDS, Attempt, name_files
+from ciuic_agent.saves.attempt import MAX_NAMED_FILES, UPDATE_SECONDS, Attempt, name_files
 from ciuic_agent.saves.collector import Collector
 from ciuic_agent.saves.disk import Disk, find_state_dir
+from ciuic_agent.saves.patterns import find_container, is_within_any
 from ciuic_agent.saves.plan import build_plan, open_stored
 from ciuic_agent.saves.preparation import Preparation
 from ciuic_agent.saves.requests import SaveRequester
@@ -48,8 +49,8 @@ from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.chunks import ChunkWriter
 from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher
-from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import CheckpointPart, FileChangedError
+from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileChangedError, FileRole, FileVersion, SaveKind
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartHolder, ShardObject, Tiers, list_snapshots
@@ -77,6 +78,7 @@ class ScriptSource(CheckpointSource):
         requester: SaveRequester,
         group: PodGroup,
         *,
+        inputs: Mapping[str, str],
         get_slot: Callable[[], int],
         get_replica_tiers: Callable[[], Tiers],
         expects_peers: Callable[[], bool],
@@ -98,17 +100,21 @@ class ScriptSource(CheckpointSource):
         self._collector: Collector | None = None
         self._automatic_writers: dict[Upload, ChunkWriter] = {}
         self._deferred_upload: tuple[CheckpointId, float] | None = None
-        self._disk = Disk(config, SPARE)
+        self._disk = Disk(config, SPARE, inputs)
         self.staging = StagingArea(self._disk, has_store=repository is not None)
         self._shared: tuple[CheckpointId, ...] = ()
         """In a spare, the checkpoints of which its volume has the parts of all slots."""
         self._preparation: Preparation | None = None
         self.attempt: Attempt | None = None
         self.last_started: Attempt | None = None
-        """The last attempt whose ranks were started. It is kept for its outputs."""
+        """The last attempt whose ranks were started. It is kept for its final update."""
         self._writer = ChunkWriter(repository) if repository else None
         self._update_chunks: set[str] = set()
         """The chunks that only the last update has."""
+        self._stored_files: tuple[str, dict[str, FileVersion]] = NO_CHECKPOINT, {}
+        """The token and the files of the last upload."""
+        self._missing: list[str] = []
+        """The paths that the final update lacks."""
         self._changed: list[list[str]] = []
         """The files that have changed during each of the last uploads."""
         self._unstored: CheckpointPart | None = None
@@ -158,11 +164,14 @@ class ScriptSource(CheckpointSource):
         """Take over what the slot's previous pod has left, if the volume has outlived it."""
         config = self._config
         if directive.slot != self._disk.slot:
-            self._disk = Disk(config, directive.slot)
+            self._disk = Disk(config, directive.slot, self._disk.inputs)
             self._shared = ()
             self.staging = StagingArea(self._disk, has_store=self._repository is not None)
         home = config.checkpoint_directory or directive.directory
         with self._disk.access():
+            if not home and self._disk.workspace and not self._disk.journal.attempt:
+                self._disk.load_journal(config.job_uid)  # The container may have restarted.
+                self.staging.load()
             if self._disk.home or not home:
                 return
             state = find_state_dir(os.path.realpath(home), config.job_uid)
@@ -242,6 +251,7 @@ class ScriptSource(CheckpointSource):
         """Begin to expect checkpoints, and return the environment variables that the ranks need."""
         attempt = self.last_started = self.attempt
         assert attempt is not None
+        self._missing = []
         environ = attempt.start(attempt_dir)
         if self._collector is None:
             self._collector = Collector(
@@ -265,13 +275,21 @@ class ScriptSource(CheckpointSource):
         if (collector := self._collector) is not None:
             collector.worker.wake()
 
+    def _get_ending(self) -> Ending | None:
+        return self.last_started.watcher.ending if self.last_started else None
+
     def is_settled(self) -> bool:
         attempt = self.attempt
         collector = self._collector
         return attempt is None or collector is None or (attempt.is_final and collector.is_final)
 
-    def get_outputs(self) -> SourceOutputs:
-        return self.last_started.outputs if self.last_started else super().get_outputs()
+    def list_missing_results(self) -> list[str]:
+        """Return the first paths that successful ranks have left, and that would be lost with the pod."""
+        attempt = self.last_started
+        if attempt is None or attempt.watcher.ending is not Ending.SUCCEEDED or self._repository is None:
+            return []
+        paths = [self._disk.base] if self.has_final_update() else [*attempt.list_unprotected(), *self._missing]
+        return [path for path in paths if not self._disk.is_persistent(path)][:MAX_NAMED_FILES]
 
     def describe_use(self) -> CheckpointUse:
         """Return what the source has observed about whether the script saves and loads its checkpoints."""
@@ -303,13 +321,13 @@ class ScriptSource(CheckpointSource):
     def list_pending(self) -> list[Upload]:
         """Own saves come first, because a commit supersedes older checkpoints.
 
-        While the ranks run, slot 0 names the next.
+        While the ranks run, slot 0 names the next. After that, it is the newest.
         """
         pending = self.staging.list_pending()
         named = self.staging.uploading
-        if named in pending:
+        if named in pending and self._get_ending() is None:
             pending.sort(key=lambda checkpoint: checkpoint != named)
-        elif named is not None and not self.is_settled():
+        elif named not in (None, *pending) and not self.is_settled():
             pending = []
         return [Upload(checkpoint, OWN_SAVE) for checkpoint in pending] + super().list_pending()
 
@@ -328,9 +346,8 @@ class ScriptSource(CheckpointSource):
         """Slot 0 may also be about to find a checkpoint that needs this pod."""
         return context.slot > 0 or super().may_have_unsaved_checkpoint(context)
 
-    def has_last_update(self) -> bool:
-        """Return whether a terminating pod should stay for `upload_update`."""
-        return self.last_started is not None and self.last_started.has_last_update
+    def has_final_update(self) -> bool:
+        return self.last_started is not None and self.last_started.final_update is not None
 
     def upload(
         self, upload: Upload, put_shard: Callable[[ShardObject | None], None], is_needed: Callable[[], bool]
@@ -370,8 +387,9 @@ class ScriptSource(CheckpointSource):
         if local is None or writer is None:
             return
         self._update_chunks = set()  # The checkpoint may take them over.
+        postponed = _list_postponed(local.part, is_urgent=self._get_ending() not in (None, Ending.SUCCEEDED))
         try:
-            stored = writer.upload(local, is_needed)
+            stored = writer.upload(local, is_needed, postponed)
             put_shard(stored.build_shard(local.slot))
         except FileChangedError as error:
             self._changed = [*self._changed, [str(error)]][-REPEATED_CHANGES:]
@@ -380,7 +398,8 @@ class ScriptSource(CheckpointSource):
             with self._disk.access():
                 self.staging.discard(checkpoint.__eq__)
             raise
-        self._changed = [*self._changed, writer.changed][-REPEATED_CHANGES:]
+        self._changed = [*self._changed, sorted(set(writer.changed) - postponed)][-REPEATED_CHANGES:]
+        self._stored_files = _list_versions(stored)
         self._unstored = None
         with self._disk.access():
             self.staging.mark_uploaded(stored)
@@ -395,32 +414,55 @@ class ScriptSource(CheckpointSource):
             self.staging.discard(checkpoint.__eq__)
 
     def upload_update(self, is_needed: Callable[[], bool]) -> bool:
-        """Store the waiting update of the mirror, and return whether there was one. Raises StoreError or OSError."""
+        """Store the waiting update, and return whether there was one. Raises StoreError or OSError."""
         attempt = self.last_started
-        writer = self._writer
-        repository = self._repository
-        if attempt is None or writer is None or repository is None:
+        if attempt is None or self._repository is None:
             return False
         self._check_room(attempt)
         self._upload_next_batches()
-        update = attempt.update
-        newest = attempt.watcher.newest
-        started_at = time.monotonic()
+        final = attempt.final_update
+        update = final or attempt.update
         if update is None or self.staging.list_pending() or not is_needed():
             return False
-        if newest is None or newest.token == update.token:
-            before = writer.list_chunks()
-            with suppress(FileChangedError, TransferCanceledError):  # The next checkpoint or update has the files.
-                stored = writer.upload(self.staging.view(update), is_needed)
-                repository.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)
-                used = stored.list_chunks().keys()
-                repository.delete_chunks(self._update_chunks - used)
-                self._update_chunks = (self._update_chunks & used) | (used - before)
-        if attempt.update is update:
-            pause_seconds = max(UPDATE_SECONDS, UPDATE_PAUSE_FACTOR * (time.monotonic() - started_at))
-            attempt.update_at = time.monotonic() + pause_seconds
-            attempt.update = None
+        started_at = time.monotonic()
+        newest = attempt.watcher.newest
+        is_current = newest is None or newest.token == update.token
+        try:
+            if final or (is_current and _list_versions(update) != self._stored_files):
+                self._store_update(attempt, update, lambda: attempt is self.last_started and is_needed())
+        except TransferCanceledError:
+            return True
+        except FileChangedError as error:  # The next checkpoint or update has the file, unless this one is the last.
+            if final:
+                self._missing.append(final.get_path(str(error)))
+                files = {name: entry for name, entry in final.files.items() if name != str(error)}
+                attempt.final_update = replace(final, files=files)
+                return True
+        if final:
+            attempt.final_update = None
+        pause_seconds = max(UPDATE_SECONDS, UPDATE_PAUSE_FACTOR * (time.monotonic() - started_at))
+        attempt.update_at = time.monotonic() + pause_seconds
+        attempt.update = None
         return True
+
+    def _store_update(self, attempt: Attempt, update: CheckpointPart, is_needed: Callable[[], bool]) -> None:
+        """Upload an update. It replaces the previous one, unless it is the final one."""
+        writer = self._writer
+        assert writer is not None and self._repository is not None
+        before = writer.list_chunks()
+        if update.is_final:
+            writer.forget(attempt.mapped)
+            attempt.mapped = set()
+        stored = writer.upload(self.staging.view(update), is_needed)
+        self._repository.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)
+        self._stored_files = _list_versions(stored)
+        used = stored.list_chunks().keys()
+        if update.is_final:
+            self._missing += map(update.get_path, writer.changed)
+        else:
+            self._repository.delete_chunks(self._update_chunks - used)
+            self._update_chunks &= used
+        self._update_chunks |= used - before
 
     def _upload_next_batches(self) -> None:
         """Store the digests of the batches that followed the last uploaded save, which may be known only after its
@@ -449,3 +491,24 @@ class ScriptSource(CheckpointSource):
                 plan = build_plan(self._config, fetcher, fetcher.read_parts(), watcher.slot)
                 with self._disk.access():
                     self._room_findings = plan.check_room(self._disk.measure_free_bytes())
+
+
+def _list_versions(part: CheckpointPart) -> tuple[str, dict[str, FileVersion]]:
+    return part.token, {name: entry.version for name, entry in part.files.items()}
+
+
+def _list_postponed(part: CheckpointPart, *, is_urgent: bool) -> set[str]:
+    """Return the large files that must not delay the commit of a save. The next update stores them.
+
+    These are a framework's older saves whose upload was skipped. Before a pod may leave, they are also its results.
+    """
+    older = {name for name, save in part.saves.items() if save.kind is SaveKind.FRAMEWORK}
+    postponed = set()
+    for name, entry in part.files.items():
+        may_be_state = entry.role is FileRole.SAVE or (entry.role.is_saved and not part.name)
+        may_wait = (
+            not may_be_state and not is_within_any(name, part.kept) and (is_urgent or find_container(name, older))
+        )
+        if may_wait and entry.version.size_bytes > BLOCK_BYTES:
+            postponed.add(name)
+    return postponed

@@ -6,6 +6,7 @@ before the volume fills, and a file that is not held is read from the original.
 """
 
 import hashlib
+import heapq
 import logging
 import os
 from collections.abc import Callable, Set
@@ -27,6 +28,8 @@ MAX_PARTS = 3
 """Older parts are discarded, which limits the disk space that they hold while uploads are slow or failing."""
 MAX_SMALL_BYTES = 1024**2
 """A smaller file of a save is always copied."""
+MAX_STAGED_FILES = 1000
+"""Only this many of a save's largest files are staged. Copying 100,000 small files would take minutes."""
 
 
 class StagingArea:
@@ -51,7 +54,7 @@ class StagingArea:
 
     def load(self) -> None:
         """Take over the parts that this slot's previous pod has left on the volume."""
-        for root in self._disk.journal.roots:
+        for root in self._disk.list_roots():
             self._held |= {path.stem: path for path in self._disk.get_own_dir(root).glob("held/*")}
         for path in self._disk.get_own_dir(self._disk.home).glob("*.part.json"):
             if (part := read_record(path, CheckpointPart)) is None:
@@ -117,10 +120,11 @@ class StagingArea:
         self.has_saved = True
         new = {}
         copied = []
-        for name, entry in part.files.items():
-            path = str(Path(part.root, name))
+        own_step = [item for item in part.files.items() if item[1].step == part.checkpoint.step]
+        for name, entry in heapq.nlargest(MAX_STAGED_FILES, own_step, key=lambda item: item[1].version.size_bytes):
+            path = part.get_path(name)
             size_bytes = entry.version.size_bytes
-            if entry.step != part.checkpoint.step or not size_bytes or self.find_copy(path, entry):
+            if not size_bytes or self.find_copy(path, entry):
                 continue
             new[path] = entry
             if name in overwritten or size_bytes <= MAX_SMALL_BYTES:
@@ -214,7 +218,7 @@ def _identify(path: str, entry: FileEntry) -> str:
 
 
 def _list_keys(part: CheckpointPart) -> set[str]:
-    return {_identify(str(Path(part.root, name)), entry) for name, entry in part.files.items()}
+    return {_identify(part.get_path(name), entry) for name, entry in part.files.items()}
 
 
 def _list_saved(part: CheckpointPart) -> dict[str, FileEntry]:

@@ -2,10 +2,10 @@
 
 Sizes and times only detect that a file has changed. What happens to it depends on how the script treats it:
 
-- A *log* grows by appending. It is stored up to its length, and never makes or delays a checkpoint.
-- A file that is *in use* stays open across steps and changes in place, as a database does. It delays nothing, and is
-  not stored.
-- A *restless* file is rewritten in every step or quiet period. It delays nothing, and is stored as it is found.
+- A *log*, such as `train.log`, grows by appending. It is stored up to its length, and never makes a checkpoint.
+- A file that is *in use*, such as `study.db`, stays open across steps and changes in place. It is stored only once it
+  is closed, or its process has ended.
+- A *volatile* file, such as `progress.json`, is rewritten in every step or quiet period. It is stored as it is found.
 - Any other file is a *change*, which the next checkpoint waits for.
 
 The *group* is the set of files that have changed since the ranks last moved on.
@@ -13,25 +13,21 @@ The *group* is the set of files that have changed since the ranks last moved on.
 
 import enum
 import math
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Container, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from ciuic_agent.saves.patterns import Declarations, is_within, is_within_any
+from ciuic_agent.saves.patterns import Declarations, find_container, is_within, is_within_any
 from ciuic_agent.saves.rules import PATIENCE_SECONDS, QUIET_SECONDS, Changes
 from ciuic_store.parts import NO_STEP, SAMPLE_BYTES, FileEntry, FileRole, FileVersion, read_sample, read_version
 
-RESTLESS_CHANGES = 3
-SURVIVAL_SECONDS = 0.5
-"""A kill closes files too, and is noticed a little later. A file counts as finished once the ranks have outlived it by
-this."""
-FAST_STEP_SECONDS = 1.0
-RESTLESS_SECONDS = 60.0
-"""A program without steps is restless if it has had no quiet period for this long, not counting the time with open
-files."""
+VOLATILE_CHANGES = 3
+VOLATILE_SECONDS = 60.0
+"""Without steps, files are volatile if they have had no quiet period for this long, not counting the time in which one
+was open."""
 
 Listing = Mapping[str, FileVersion]
 
@@ -50,6 +46,8 @@ class Scan:
     listing: Listing
     open_files: Mapping[str, Access] = field(default_factory=dict)
     """These were looked for after the listing."""
+    interrupted: Container[str] = ()
+    """The files that were open at the previous scan, in a process that has ended since."""
     lowest_step: int | None = None
     """The lowest step of the pod's ranks before the listing."""
     highest_step: int | None = None
@@ -58,31 +56,31 @@ class Scan:
     """The paths of the saves that are open, or finished and not yet taken."""
     is_starting: bool = False
     """Whether PyTorch is loaded and has computed nothing yet."""
-    was_killed: bool = False
+    has_failed: bool = False
+    """Whether a rank has failed, so that quiet files prove nothing."""
 
 
-@dataclass
+@dataclass(slots=True)
 class _File:
     entry: FileEntry
     changed_at: float = -math.inf
     changed_step: int = NO_STEP
     begun_step: int = NO_STEP
     """The step at which the file was created or last replaced."""
-    closed_at: float | None = -math.inf
-    """The time since which this version has been seen closed."""
+    is_closed: bool = True
+    """Whether this version has been seen closed."""
     access: Access | None = None
-    """The mode in which the file was last seen open. It is cleared once the file is finished."""
+    """The mode in which the file is open. It stays set if the process has ended instead of closing the file."""
     opened_at: float = 0.0
     opened_step: int = NO_STEP
-    group: int = 0
-    """The number of the group in which the file has last changed."""
+    is_interrupted: bool = False
     rewrites: int = 0
     is_log: bool = False
     is_in_use: bool = False
 
     @property
-    def is_restless(self) -> bool:
-        return self.rewrites >= RESTLESS_CHANGES
+    def is_volatile(self) -> bool:
+        return self.rewrites >= VOLATILE_CHANGES
 
 
 class Tracker:
@@ -103,19 +101,19 @@ class Tracker:
         self.files: dict[str, _File] = {}
         for path in owned & listing.keys():
             self.adopt(path, listing[path])
+        self.previous = {path: self._get_entry(path) for path in self.files}
+        """The files of the last checkpoint or update. They stand in for those that are being written."""
+        self.unfetched: Set[str] = frozenset()
+        """The known files that are absent because they have not been downloaded yet. They are not deleted."""
         self._changed: set[str] = set()
         self._group: set[str] = set()
         self._is_group_closed = True
-        self._group_count = 0
-        self._earlier_groups: dict[str, int] = {}
-        """The groups of the known files that were saved before the last group of their checkpoint. Each is a save of
-        its own."""
-        self._saves = [{path for path, entry in known.items() if entry.role is FileRole.SAVE}]
-        """The files of the last two saves."""
-        self._repeated: set[str] = set()
-        """The files that more than one save has written."""
-        self._alive_at = self._stepped_at = self._overwritten_at = -math.inf
-        self._step_seconds = self._busy_seconds = self._longest_pause_seconds = 0.0
+        self._saved = {path for path, entry in known.items() if entry.role is FileRole.SAVE}
+        """The files of the last save."""
+        self._deletion = _File(FileEntry(FileVersion(0, 0)))
+        """When a file of the last save was last deleted."""
+        self._alive_at = -math.inf
+        self._busy_seconds = 0.0
         self._step_before = self._busy_steps = 0
         self.has_written = False
 
@@ -133,15 +131,18 @@ class Tracker:
 
     def may_have_open_files(self, listing: Listing) -> bool:
         """Return whether the next scan must look for open files, which is costly."""
-        return listing != self.scan.listing or any(file.closed_at is None for file in self.files.values())
+        return listing != self.scan.listing or not all(file.is_closed for file in self.files.values())
 
     def observe(self, scan: Scan) -> None:
         before = self.scan
         self.scan = scan
-        if not scan.was_killed:
+        if not scan.has_failed:
             self._alive_at = scan.now
-        has_stepped = self._follow_steps(before)
-        self.files = {path: file for path, file in self.files.items() if path in scan.listing}
+        self._follow_steps(before)
+        for path in self.files.keys() - scan.listing.keys():
+            del self.files[path]
+            if path in self._saved:
+                self._note_change(self._deletion)
         changed = set()
         for path, version in scan.listing.items():
             file = self.files.get(path)
@@ -149,72 +150,73 @@ class Tracker:
             if version != last and path in self.known and self.known[path].version == version:
                 self.adopt(path, version)  # A caching mount shows another pod's file late.
             elif version != last:
-                self._record_change(path, version, before)
+                file = self._record_change(path, version, before)
                 changed.add(path)
-            if path in self.files and self._follow_access(path, self.files[path]):
+            if file is not None and self._follow_access(path, file):
                 changed.add(path)
-        self._follow_group(changed, before, has_stepped=has_stepped)
+        self._follow_group(changed, before)
 
-    def _follow_steps(self, before: Scan) -> bool:
-        """Return whether the ranks have completed a step since the previous scan."""
+    def _follow_steps(self, before: Scan) -> None:
         scan = self.scan
         has_begun = before.highest_step is None and scan.highest_step is not None
         if has_begun or scan.is_starting:  # What precedes the training, such as a tokenizer, is no progress.
             self._changed = set(filter(self._is_declared, self._changed))
         if (scan.highest_step or 0) < (before.highest_step or 0):  # The next training counts from the beginning.
-            for file in self.files.values():
+            for file in (self._deletion, *self.files.values()):
                 file.changed_step = file.begun_step = file.opened_step = NO_STEP
-        if scan.lowest_step == before.lowest_step:
-            return False
-        self._step_seconds = scan.now - self._stepped_at
-        self._stepped_at = scan.now
-        return True
 
-    def _record_change(self, path: str, version: FileVersion, before: Scan) -> None:
-        scan = self.scan
+    @property
+    def _step(self) -> int:
+        return NO_STEP if self.scan.highest_step is None else self.scan.highest_step
+
+    def _note_change(self, file: _File) -> None:
+        file.changed_at = self.scan.now
+        file.changed_step = self._step
+
+    def _record_change(self, path: str, version: FileVersion, before: Scan) -> _File:
         file = self.files.get(path)
         entry = _read_entry(path, version)
         if file is None:
-            file = self.files[path] = _File(entry, begun_step=_or_no_step(scan.highest_step))
+            file = self.files[path] = _File(entry, begun_step=self._step)
         elif not has_been_appended_to(path, file.entry, version) or self._is_declared(path):
             file.is_log = False
-            file.begun_step = _or_no_step(scan.highest_step)
-            file.rewrites += file.closed_at is not None
-            if not file.is_restless:
-                self._overwritten_at = scan.now
-        elif file.closed_at is not None and file.entry.version.size_bytes:
+            file.begun_step = self._step
+            file.rewrites += file.is_closed
+        elif file.is_closed and file.entry.version.size_bytes:
             # Within one step, another pod may be writing a save.
             file.is_log |= before.lowest_step is None or before.lowest_step > file.begun_step
-        if file.closed_at is not None:
-            file.access = None
         file.entry = entry
-        file.closed_at = None
+        file.is_closed = False
+        self._note_change(file)
         self.has_written = True
-        file.changed_at = scan.now
-        file.changed_step = _or_no_step(scan.highest_step)
+        return file
 
     def _follow_access(self, path: str, file: _File) -> bool:
-        """Note whether a file is open. Returns True if one that had stayed open is now finished, which is a change."""
+        """Note whether a file is open. Returns True if one that had stayed open is now closed, which is a change."""
         scan = self.scan
-        access = self.scan.open_files.get(path)
-        if scan.was_killed:
-            return False
-        if access is not None:
-            if file.access is None or file.closed_at is not None:
+        if (access := scan.open_files.get(path)) is not None:
+            if file.access is None or file.is_interrupted:
                 file.opened_at = scan.now
-                file.opened_step = _or_no_step(scan.highest_step)
+                file.opened_step = self._step
             file.access = access
-            file.closed_at = None
+            file.is_closed = file.is_interrupted = False
             self._classify_open_file(path, file)
             return False
-        if file.closed_at is None and read_version(path) == file.entry.version:
-            file.closed_at = scan.now
-        if self._has_settled(file):
+        if not file.is_closed:
+            file.is_closed = read_version(path) == file.entry.version
+        if file.rewrites and self._has_settled(file):
             file.rewrites = 0
-        if file.access is None or not self._is_finished(file):
+        if file.access is None:
+            return False
+        if path in scan.interrupted:
+            file.is_interrupted = True
+            self._note_change(file)
+        # A helper process may write a file and exit. The ranks then go on, which they do not after a kill.
+        if file.is_interrupted and (scan.has_failed or not self._has_settled(file)):
             return False
         had_stayed_open = file.is_in_use or (file.is_log and file.access is not Access.APPEND)
         file.access = None
+        file.is_interrupted = False
         if had_stayed_open:
             file.is_log = file.is_in_use = False
             file.changed_at = scan.now
@@ -231,69 +233,58 @@ class Tracker:
             has_rested = file.access is Access.UPDATE or scan.now - file.changed_at > QUIET_SECONDS
             file.is_in_use |= has_rested and scan.now - file.opened_at > PATIENCE_SECONDS
         elif scan.lowest_step > file.opened_step:
-            file.is_log = file.access is Access.WRITE and not self._replaces_stored_file(path)
+            replaces_stored_file = path in self.known and self.known[path].role is not FileRole.LOG
+            file.is_log = file.access is Access.WRITE and not replaces_stored_file
             file.is_in_use = not file.is_log
 
-    def _follow_group(self, changed: set[str], before: Scan, *, has_stepped: bool) -> None:
+    def _follow_group(self, changed: set[str], before: Scan) -> None:
         scan = self.scan
         changed = self._select_plain(changed)
         if changed and self._is_group_closed:
             self._group = set()
             self._step_before = before.lowest_step or 0
-            self._group_count += 1
-        for path in changed:
-            self.files[path].group = self._group_count
         self._changed = self._select_plain(self._changed | changed)
         self._group = self._select_plain(self._group | changed)
-        awaited = [self.files[path] for path in self._drop_restless(self._group)]
+        awaited = [self.files[path] for path in self._drop_volatile(self._group)]
+        have_settled = all(map(self._has_settled, awaited))
         if changed or not self._is_group_closed:
-            self._is_group_closed = not scan.reported and not changed and all(map(self._has_settled, awaited))
-        if all(map(self._has_settled, awaited)):
+            self._is_group_closed = have_settled and not scan.reported and not changed
+        if have_settled:
             self._busy_steps = 0
             self._busy_seconds = 0.0
-            self._longest_pause_seconds = 0.0
-        else:
-            pause_seconds = scan.now - max(file.changed_at for file in awaited)
-            self._longest_pause_seconds = max(self._longest_pause_seconds, pause_seconds)
-            self._busy_steps += has_stepped
-            if scan.lowest_step is None and not any(file.access for file in awaited):
-                self._busy_seconds += min(QUIET_SECONDS, scan.now - before.now)
+            return
+        self._busy_steps += scan.lowest_step != before.lowest_step
+        if scan.lowest_step is None and not any(file.access for file in awaited):
+            self._busy_seconds += min(QUIET_SECONDS, scan.now - before.now)
 
     def _select_plain(self, paths: Iterable[str]) -> set[str]:
         files = self.files
         return {path for path in paths if path in files and not files[path].is_log and not files[path].is_in_use}
 
-    def _drop_restless(self, paths: Iterable[str]) -> set[str]:
-        return {path for path in paths if not self.files[path].is_restless}
+    def _drop_volatile(self, paths: Iterable[str]) -> set[str]:
+        return {path for path in paths if not self.files[path].is_volatile}
 
     def _is_declared(self, path: str) -> bool:
         return self._declarations.declares(path) or is_within_any(path, self.scan.reported)
 
-    def _replaces_stored_file(self, path: str) -> bool:
-        return path in self.known and self.known[path].role is not FileRole.LOG
-
     def _has_settled(self, file: _File) -> bool:
         """Return whether the ranks have moved on since a file was closed."""
-        if file.closed_at is None:
+        if not file.is_closed:
             return False
         if self.scan.lowest_step is None:
             return self._alive_at - file.changed_at >= QUIET_SECONDS
         return self.scan.lowest_step > file.changed_step
-
-    def _is_finished(self, file: _File) -> bool:
-        if file.closed_at is None:
-            return False
-        return self._alive_at - file.closed_at >= SURVIVAL_SECONDS or self._has_settled(file)
 
     # --- The next save ---
 
     def list_declared(self, older: Set[str], newest: str) -> list[str]:
         """Return the saves that the pattern or a marker has declared, the newest first.
 
-        A file that is added to one of the `older` saves, such as the result of an evaluation, does not declare that
-        again. The `newest` declared save stays declared if the script overwrites it, unless it has a marker.
+        A file that is added to one of the `older` saves, such as `step-10/score.json`, does not declare that again. The
+        `newest` declared save stays declared if the script overwrites it, unless it has a marker.
         """
-        newest_first = sorted(self._changed, key=lambda path: (self.files[path].entry.version.modified_ns, path))[::-1]
+        declared = filter(self._declarations.declares, self._changed)
+        newest_first = sorted(declared, key=lambda path: (self.files[path].entry.version.modified_ns, path))[::-1]
         markers = list(filter(self._declarations.is_marker, newest_first))
         marked = list(filter(None, map(self._declarations.find_entry, markers)))
         if marked:
@@ -304,18 +295,28 @@ class Tracker:
             if name is not None and (name not in older or path in self.known):
                 names.append(name)
         names = names or [marker.rpartition("/")[0] for marker in markers]
-        saved = self._saves[-1]
-        if not names and newest and any(is_within(path, newest) for path in saved & self._changed):
-            return [] if any(map(self._declarations.is_marker, saved)) else [newest]
+        if not names and self.has_overwritten(newest) and not self.had_marker:
+            return [newest]
         return list(dict.fromkeys(names))
+
+    def has_overwritten(self, save: str) -> bool:
+        """Return whether the script has changed a file that an earlier save has written below this path."""
+        stored = (path for path in self._changed & self.known.keys() if self.known[path].role.is_saved)
+        return bool(save) and any(is_within(path, save) for path in stored)
+
+    @property
+    def had_marker(self) -> bool:
+        """Whether the last save has ended with a marker in this pod."""
+        return any(map(self._declarations.is_marker, self._saved))
 
     def select_save(self, paths: Sequence[str]) -> set[str]:
         """Return the files of the save with these declared or reported paths.
 
-        Without any, all changes make the save.
+        Without any, all changes in the checkpoint directories make the save. A `torch.save` to `last.tmp` that is then
+        renamed leaves no file at its path, so the group makes that save.
         """
         if not paths:
-            return set() if self._declarations.pattern else self._drop_restless(self._changed)
+            return set() if self._declarations.pattern else self._drop_volatile(self._list_mirrored())
         inner = [path for path in paths if path not in self._declarations.roots]
         files = self._select_plain(path for path in self.files if is_within_any(path, inner))
         was_renamed = any(
@@ -323,22 +324,25 @@ class Tracker:
         )
         if len(inner) < len(paths) or (was_renamed and not self._declarations.pattern):
             group = self._group & self._changed
-            files |= self._drop_restless(group) or group
+            files |= self._drop_volatile(group) or group
         return files
+
+    def _list_mirrored(self) -> set[str]:
+        unreported = (path for path in self._changed if not is_within_any(path, self.scan.reported))
+        return set(filter(self._declarations.is_in_directory, unreported))
 
     def describe_changes(self, saved: Set[str]) -> Changes:
         """Summarize the files from `select_save` for the coordinator."""
         scan = self.scan
         markers = set(filter(self._declarations.is_marker, self._changed))
-        is_mirrored = not self._declarations.pattern and not scan.reported and not markers
-        paths = saved | markers or (self._changed if is_mirrored else set())
+        is_mirrored = not self._declarations.pattern and not scan.reported
+        paths = saved | markers or (self._list_mirrored() if is_mirrored else set())
         files = [self.files[path] for path in paths]
         if not files:
-            return Changes(lack_files=all(self._saves))
+            return Changes(lacks_part=bool(self._saved))
         last_ns = max(file.entry.version.modified_ns for file in files)
-        changed_at = max(file.changed_at for file in files)
-        are_all_restless = all(file.is_restless for file in files)
-        is_busy = self._busy_steps > RESTLESS_CHANGES or self._busy_seconds > RESTLESS_SECONDS
+        is_busy = self._busy_steps > VOLATILE_CHANGES or self._busy_seconds > VOLATILE_SECONDS
+        is_volatile = all(file.is_volatile for file in files) or (is_busy and not all(map(self._has_settled, files)))
         return Changes(
             exist=bool(markers) or any(file.entry.version.size_bytes for file in files),
             has_marker=bool(markers),
@@ -347,29 +351,32 @@ class Tracker:
             step_before=self._step_before,
             step_at_first=max(0, min(self.files[path].changed_step for path in paths & self._group or paths)),
             step_after=max(0, *(file.changed_step for file in files)),
-            quiet_seconds=min(PATIENCE_SECONDS, scan.now - changed_at),
+            quiet_seconds=min(PATIENCE_SECONDS, scan.now - max(file.changed_at for file in files)),
             has_open_file=not scan.open_files.keys().isdisjoint(paths),
-            is_restless=not scan.reported
-            and (are_all_restless or (is_busy and not all(map(self._has_settled, files)))),
-            is_calm=self._is_calm(changed_at),
-            are_finished=bool(scan.reported or markers) or all(map(self._is_finished, files)),
-            lack_files=len(paths) < min(map(len, self._saves)) or bool(self.list_half_overwritten(set())),
+            is_volatile=is_volatile and not scan.reported,
+            lacks_part=not markers and self.had_marker,
         )
 
-    def _is_calm(self, changed_at: float) -> bool:
-        """Return whether nothing hints at a save in progress. A step that takes longer than the previous one does."""
-        now = self.scan.now
-        if self.scan.lowest_step is None:
-            return self._overwritten_at < now and now - changed_at >= self._longest_pause_seconds / 2
-        if now - self._stepped_at > self._step_seconds:
-            return False
-        if self._step_seconds < FAST_STEP_SECONDS:
-            return self._stepped_at == now and self._overwritten_at < now
-        return changed_at < now
+    def list_open_saves(self, saves: Container[str]) -> set[str]:
+        """Return the files of saves that a kill would cut off now, or has cut off.
+
+        These are declared, such as `ckpt-60.pkl` with the pattern `ckpt-*`, or replace a file of one of the `saves`.
+        The hook reports its own saves exactly, so they are left to it.
+        """
+        paths = set()
+        for path, file in self.files.items():
+            is_open = file.access is not None and not file.is_log and not file.is_in_use
+            if is_open and not is_within_any(path, self.scan.reported):
+                replaces_save = path in self.known and find_container(path, saves) is not None
+                if replaces_save or self._declarations.declares(path):
+                    paths.add(path)
+        return paths
+
+    # --- Versions of the directories ---
 
     def describe_files(self, saved: Set[str], step: int) -> tuple[dict[str, FileEntry], set[str]]:
         """Return the files of the checkpoint that a save makes, and those that have no finished version right now."""
-        entries = {}
+        entries = {path: _carry(entry) for path, entry in self._list_unfetched().items()}
         unfinished = set()
         for path, file in self.files.items():
             if path in saved:
@@ -378,8 +385,8 @@ class Tracker:
                 entries[path] = replace(file.entry, role=FileRole.LOG)
             elif self._is_being_written(path, file):
                 unfinished.add(path)
-                if path in self.known:
-                    entries[path] = _carry(self.known[path])
+                if path in self.previous:
+                    entries[path] = _carry(self.previous[path])
             elif path in self._group and path in self._changed:
                 entries[path] = replace(file.entry, role=FileRole.AUXILIARY, step=step)
             else:
@@ -387,41 +394,58 @@ class Tracker:
         return entries, unfinished
 
     def _is_being_written(self, path: str, file: _File) -> bool:
-        if file.is_in_use or path in self.scan.open_files or is_within_any(path, self.scan.reported):
-            return True
-        return self.scan.was_killed and self._is_cut_off(path, file)
+        return file.access is not None or is_within_any(path, self.scan.reported)
 
-    def describe_update(self, previous: Mapping[str, FileEntry]) -> dict[str, FileEntry] | None:
-        """Return the last checkpoint with the logs and finished files since, or None if its save has been deleted."""
-        if not self._saves[-1] <= self.files.keys():
+    def describe_update(self) -> dict[str, FileEntry] | None:
+        """Return the last checkpoint with the logs, finished files and deletions since, while the script runs.
+
+        The files of earlier saves change only between saves. While the script may be replacing its save, for example
+        after deleting `step-10` and before finishing `step-20`, this returns None. A new pod would get neither.
+        """
+        pending = set(filter(self._is_declared, self._changed))
+        recent = (self._deletion, *(self.files[path] for path in self._drop_volatile(self._changed)))
+        is_between_saves = not pending and all(map(self._has_settled, recent))
+        if not is_between_saves and not self._saved - self.unfetched <= self.files.keys():
             return None
-        entries = {}
+        entries = self._list_unfetched()
         for path, file in self.files.items():
             is_of_save = path in self.known and self.known[path].role not in (FileRole.OTHER, FileRole.LOG)
-            is_of_next_save = path in self._changed and self._is_declared(path)
-            has_rested = self._is_finished(file) or (file.is_restless and not self.scan.was_killed)
-            if file.is_log:
-                entries[path] = replace(file.entry, role=FileRole.LOG)
-            elif is_of_save:
-                entries[path] = self.known[path]
-            elif has_rested and not is_of_next_save and not self._is_being_written(path, file):
-                entries[path] = file.entry
-            elif path in previous:
-                entries[path] = previous[path]
+            must_wait = path in pending or (is_of_save and not is_between_saves) or not file.is_closed
+            if file.is_log or not (must_wait or self._is_being_written(path, file)):
+                entries[path] = self._get_entry(path)
+            elif path in self.previous:
+                entries[path] = self.previous[path]
         return entries
+
+    def describe_final_update(self, unfinished: Sequence[str], *, restores_save: bool) -> dict[str, FileEntry]:
+        """Return all files as the last process has left them, except that the `unfinished` paths are undone.
+
+        With `restores_save`, the last checkpoint also gets back the files that an unfinished save has changed or
+        deleted, such as the pointer `latest`.
+        """
+        entries = {path: self._get_entry(path) for path in self.files if not is_within_any(path, unfinished)}
+        for path, entry in self.known.items():
+            follows_save = restores_save and entry.role in (FileRole.SAVE, FileRole.AUXILIARY)
+            if follows_save or is_within_any(path, unfinished) or path in self.unfetched:
+                entries[path] = entry
+        return entries
+
+    def _list_unfetched(self) -> dict[str, FileEntry]:
+        return {path: self.known[path] for path in self.unfetched & self.known.keys()}
+
+    def _get_entry(self, path: str) -> FileEntry:
+        """Return the present version of a file. If the last checkpoint has that, it keeps its role."""
+        file = self.files[path]
+        if file.access is Access.UPDATE:  # A write through a memory mapping need not change the time.
+            return _read_entry(path, file.entry.version)
+        if path in self.known and self.known[path].version == file.entry.version:
+            return self.known[path]
+        return replace(file.entry, role=FileRole.LOG) if file.is_log else file.entry
 
     def accept(self, entries: Mapping[str, FileEntry]) -> None:
         """Continue from a checkpoint. It has the files of all pods on the volume."""
-        saved = {path for path, entry in entries.items() if entry.role is FileRole.SAVE}
-        self._repeated = (self._repeated & entries.keys()) | (saved & self.known.keys())
-        self._earlier_groups = {
-            path: group for path, group in self._earlier_groups.items() if path in entries and path not in saved
-        }
-        for path in saved & (self._changed - self._group):
-            if not self._is_declared(path):
-                self._earlier_groups[path] = self.files[path].group
-        self.known = dict(entries)
-        self._saves = [*filter(None, self._saves[-1:]), saved]
+        self.known = self.previous = dict(entries)
+        self._saved = {path for path, entry in entries.items() if entry.role is FileRole.SAVE}
         self._busy_steps = 0
         self._busy_seconds = 0.0
         for path, file in self.files.items():
@@ -429,7 +453,9 @@ class Tracker:
             if entry is None or entry.version != file.entry.version:
                 continue
             file.entry = _carry(entry)
-            file.is_log = file.is_log and not entry.role.is_saved
+            if entry.role is FileRole.SAVE:
+                file.is_log = file.is_interrupted = False
+                file.access = None
             if entry.role is FileRole.SAVE or self._declarations.find_entry(path) is None:
                 self._changed.discard(path)
         self._group &= self._changed
@@ -439,72 +465,9 @@ class Tracker:
         """Stop waiting for a save that is no checkpoint. The next checkpoint still has its files."""
         self._changed = {path for path in self._changed if not is_within_any(path, paths)}
 
-    # --- What a kill would leave ---
-
-    def list_cut_off(self) -> set[str]:
-        return {path for path, file in self.files.items() if self._is_cut_off(path, file)}
-
-    def _is_cut_off(self, path: str, file: _File) -> bool:
-        """Return whether a file was seen unfinished. Results that a script may continue, and databases, never are."""
-        if file.is_log or self._is_finished(file):
-            return False
-        if file.access is not None:
-            if is_within_any(path, self.scan.reported):
-                return False  # The hook knows better.
-            if self._declarations.declares(path):
-                return True
-            is_of_save = self.scan.lowest_step is not None or self._replaces_stored_file(path)
-            has_stepped = self.scan.lowest_step is not None and self.scan.lowest_step > file.opened_step
-            return file.access is Access.WRITE and is_of_save and (file.is_in_use or not has_stepped)
-        # A short write can fall between two scans. The file has then been truncated, and has not regained its length.
-        if not self.scan.was_killed or not self._replaces_stored_file(path) or self.scan.reported:
-            return False
-        size_bytes = file.entry.version.size_bytes
-        known = self.known[path]
-        return size_bytes < known.version.size_bytes and (known.role.is_saved or not size_bytes)
-
-    def list_half_overwritten(self, torn: Set[str]) -> set[str]:
-        """Return the new files of each save that the current step has begun to overwrite, and has not finished."""
-        changed = self._drop_restless(self._changed)
-        saves: dict[tuple[int, int | None], set[str]] = {}
-        for path, entry in self.known.items() if changed else ():
-            if entry.role.is_saved:
-                saves.setdefault((entry.step, self._earlier_groups.get(path)), set()).add(path)
-        overwritten: set[str] = set()
-        for save in saves.values():
-            if all(self._has_settled(self.files[path]) for path in save & changed):
-                continue
-            save = self._drop_restless(self._select_plain(save))
-            if repeated := save & self._repeated:
-                lacks_files = not repeated <= changed
-            else:  # Some files of the save may get new names each time.
-                lacks_files = len(changed & (save | self._group)) < len(save)
-            if lacks_files or not save.isdisjoint(torn):
-                overwritten |= save & changed
-                overwritten.update(self._list_new_files_of_step()[: len(save - repeated - changed)])
-        return overwritten
-
-    def list_half_written(self, torn: Set[str]) -> set[str]:
-        """Return the directories in which the current step has begun to repeat the files of a save, and has torn
-        one."""
-        new = set(self._list_new_files_of_step())
-        directories = set()
-        for directory in {path.rpartition("/")[0] for path in torn & new}:
-            inside = {path for path in self.scan.listing if is_within(path, directory)}
-            saved = {path.rpartition("/")[2] for path, entry in self.known.items() if entry.role.is_saved}
-            if inside <= new and all(path.rpartition("/")[2] in saved for path in inside):
-                directories.add(directory)
-        return directories
-
-    def _list_new_files_of_step(self) -> list[str]:
-        """Return the files that the current step has created, newest first.
-
-        A save may have both fixed and new names.
-        """
-        new = [
-            path for path in self._group - self.known.keys() if self.files[path].begun_step == self.scan.highest_step
-        ]
-        return sorted(new, key=lambda path: self.files[path].entry.version.modified_ns, reverse=True)
+    def list_in_use(self) -> set[str]:
+        """Return the files that a process may have mapped to its memory."""
+        return {path for path, file in self.files.items() if file.access is Access.UPDATE}
 
     def list_unstored(self) -> list[str]:
         """Return the files that have been open for so long that people must know."""
@@ -513,11 +476,9 @@ class Tracker:
             file = self.files.get(path)
             if file is None or file.is_log or self._is_declared(path):
                 continue
-            is_database = file.is_in_use and access is Access.UPDATE
+            patience_seconds = QUIET_SECONDS if file.is_in_use and access is Access.UPDATE else PATIENCE_SECONDS
             is_outside_steps = file.is_in_use or self.scan.lowest_step is None
-            if is_outside_steps and self.scan.now - file.opened_at > (
-                QUIET_SECONDS if is_database else PATIENCE_SECONDS
-            ):
+            if is_outside_steps and self.scan.now - file.opened_at > patience_seconds:
                 unstored.append(path)
         return sorted(unstored)
 
@@ -534,14 +495,9 @@ def has_been_appended_to(path: str, before: FileEntry, present: FileVersion | No
 
 def _carry(entry: FileEntry) -> FileEntry:
     """Return the entry that an unchanged file has in later checkpoints."""
-    return FileEntry(
-        entry.version, FileRole.OLDER_SAVE if entry.role.is_saved else FileRole.OTHER, entry.step, entry.sample
-    )
+    role = FileRole.OLDER_SAVE if entry.role.is_saved else FileRole.OTHER
+    return FileEntry(entry.version, role, entry.step, entry.sample)
 
 
 def _read_entry(path: str, version: FileVersion) -> FileEntry:
     return FileEntry(version, sample=None if version.link else read_sample(path, version.size_bytes))
-
-
-def _or_no_step(step: int | None) -> int:
-    return NO_STEP if step is None else step

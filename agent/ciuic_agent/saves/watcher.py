@@ -16,11 +16,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Save, Scope, TrainingStage
-from ciuic_agent.checkpoints.source import Ending, SourceOutputs
+from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.saves import rules
 from ciuic_agent.saves.confinement import PathSigner
 from ciuic_agent.saves.coordinator import Assignment, Orders, Proposal
-from ciuic_agent.saves.disk import Disk
+from ciuic_agent.saves.disk import Disk, is_awaited
 from ciuic_agent.saves.patterns import Declarations, find_container, is_within_any
 from ciuic_agent.saves.plan import RestorePlan
 from ciuic_agent.saves.processes import Activity, ProcessObserver
@@ -32,7 +32,7 @@ from ciuic_agent.saves.tracker import Scan, Tracker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
-from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileEntry, FileRole, FileVersion, SaveKind, SaveRecord
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileEntry, FileRole, SaveKind, SaveRecord
 
 logger = logging.getLogger(__name__)
 
@@ -85,13 +85,14 @@ class Watcher:
         declarations = Declarations(config.checkpoint_pattern, config.completion_marker, disk.journal.roots)
         owned = (disk.owned | known.keys()) - disk.journal.copies.keys()
         self.tracker = Tracker(declarations, disk.list_files(), owned, known)
+        self.tracker.unfetched = disk.journal.unfetched
         self.stages = {stage.identity: stage for stage in plan.stages} if plan else {}
         self.newest = plan.part if plan and plan.checkpoint else None
         """A part of the last checkpoint that was taken or restored."""
         self.name = plan.name if plan else ""
         self._kept: Sequence[str] = plan.list_kept() if plan else ()
         self._digests = plan.list_own_digests(self.slot) if plan else ()
-        self._update = known
+        self._follows_script = directive.keep.follows_script
         self.processes: ProcessObserver | None = None
         self.ending: Ending | None = None
         self.has_failed_rank = False
@@ -170,18 +171,23 @@ class Watcher:
                 now=self._clock(),
                 listing=listing,
                 open_files=open_files,
+                interrupted=processes.interrupted if may_be_open else tracker.scan.open_files,
                 lowest_step=min(before.steps, default=None),
                 highest_step=max(after.steps, default=None),
                 reported=(*after.open_saves, *(path for report in reports for path in report.paths)),
                 is_starting=after.is_starting,
-                was_killed=self.ending is Ending.KILLED or (self.has_failed_rank and ending is None),
+                has_failed=self.ending in FAILURES or (self.has_failed_rank and ending is None),
             )
             tracker.observe(scan)
         declared = self._list_declared()
-        self._update_journal(reports, declared)
         report = rules.select_report(reports, before.reporters)
         changes = tracker.describe_changes(tracker.select_save([*declared, *(report.paths if report else ())]))
+        may_be_cut_off = ending in (None, Ending.KILLED) and not before.reports_saves and not changes.has_marker
+        cut_off = tracker.list_open_saves(disk.journal.saves) if may_be_cut_off else set()
+        self._update_journal(reports, declared)
+        self._record_unfinished(reports, declared, cut_off, has_marker=changes.has_marker)
         is_dying = self.has_failed_rank and ending is None and not before.reports_saves
+        is_cut_off = ending is not None and disk.journal.has_unfinished_save
         self.view = View(
             root=disk.root,
             probe=disk.create_probe() if self._config.nodes > 1 else "",
@@ -191,6 +197,7 @@ class Watcher:
             repeated_steps=self.repeated_steps if before.has_counted_steps else 0,
             ending=ending,
             is_saving=before.is_saving or after.is_saving or after.saves != before.saves or is_dying,
+            is_torn=bool(cut_off) and ending is not None,
             report=report and self._shorten_report(report),
             stages=before.stages,
             is_stage_running=before.is_stage_running,
@@ -199,7 +206,8 @@ class Watcher:
             concluded=self._concluded,
             pending=tuple(self._staging.list_pending()),
             deleted=dict(self._deleted) if self.slot == 0 else {},
-            written=tuple(map(disk.shorten, before.written)) if ending is Ending.SUCCEEDED else (),
+            written=tuple(map(disk.shorten, before.written)) if ending is not None else (),
+            unfinished=tuple(map(disk.shorten, disk.journal.unfinished)) if is_cut_off else (),
         )
 
     def _find_volume(self) -> int | None:
@@ -258,30 +266,47 @@ class Watcher:
         journal = self._disk.journal
         tracker = self.tracker
         activity = self.activity
+        journal.unfetched -= {path for path in journal.unfetched if not is_awaited(path)}
         for path, save in list(journal.saves.items()):
-            if not os.path.lexists(path):
+            if not os.path.lexists(path) and path not in journal.unfetched:
                 del journal.saves[path]
                 if save.modified_ns and save.kind >= SaveKind.DECLARED:
                     self._deleted[self._disk.shorten(path)] = save.checkpoint
         self._deleted = dict(list(self._deleted.items())[-MAX_DELETED:])
-        journal.untaken = dict.fromkeys(declared, SaveKind.DECLARED)
-        has_exited_cleanly = self.ending in (Ending.SUCCEEDED, Ending.STOPPED)
-        journal.torn = set(activity.open_saves).union(() if has_exited_cleanly else tracker.list_cut_off())
-        journal.unfinished = set(journal.torn)
-        for report in reports:
-            kind = SaveKind.DECLARED if report.is_declared else SaveKind.OBSERVED
-            journal.untaken = dict.fromkeys(report.paths, kind) | journal.untaken
-            is_same_step = report.scope is Scope.FILES and report.observed_step in activity.steps
-            if activity.is_saving_state and is_same_step:
-                journal.unfinished.update(report.paths)
-        if not has_exited_cleanly:
-            journal.unfinished |= tracker.list_half_overwritten(journal.torn) | tracker.list_half_written(journal.torn)
-        journal.has_unfinished_save = activity.is_saving_state
+        journal.untaken = {*declared, *(path for report in reports for path in report.paths)}
         journal.marks = tuple(dict.fromkeys((*journal.marks, *activity.marks)))[-2 * MAX_STAGES :]
         journal.unused -= {
             stage.directory for stage in activity.stages if f"finished/{stage.identity}" in journal.marks
         }
         journal.copies = {path: item for path, item in journal.copies.items() if path not in tracker.files}
+
+    def _record_unfinished(
+        self, reports: Sequence[Save], declared: Sequence[str], cut_off: set[str], *, has_marker: bool
+    ) -> None:
+        """Record the saves that are provably unfinished if the attempt ends now. Only these are ever undone:
+
+        - The hook is inside the save, as during `torch.save`. Earlier files of the same step belong to it.
+        - A file of a declared or observed save is open for writing, as in a thread that pickles `ckpt-60.pkl`.
+        - The marker is missing, as while `step-20/DONE` has yet to follow `step-20/model`.
+        - The report of another rank is missing, as while the Trainer has saved only in rank 0.
+        """
+        journal = self._disk.journal
+        activity = self.activity
+        saves = set(cut_off)
+        needs_marker = self._config.completion_marker is not None or self.tracker.had_marker
+        if cut_off or (needs_marker and not has_marker and self.ending is not Ending.SUCCEEDED):
+            saves.update(declared, filter(self.tracker.has_overwritten, journal.saves))
+        is_reported = self._config.nodes == 1 and rules.select_report(reports, activity.reporters) is not None
+        for report in reports if self.ending is not Ending.SUCCEEDED else ():
+            is_unfinished = not is_reported
+            if report.scope is Scope.FILES:
+                is_unfinished = activity.is_saving_state and report.observed_step in activity.steps
+            if is_unfinished:
+                saves.update(report.paths)
+        journal.torn = {*activity.open_saves, *cut_off}
+        journal.unfinished = (saves | journal.torn) - journal.roots.keys()
+        journal.has_unfinished_save = activity.is_saving_state or bool(saves)
+        journal.left = None if self.ending is None else self._disk.list_below(*journal.unfinished)
 
     def _record_batches(self, processes: ProcessObserver) -> None:
         """Keep the digests of the batches after this attempt's saves. They are known only once the save is complete."""
@@ -337,11 +362,11 @@ class Watcher:
             if len(rules.list_members(proposal.volumes, self.slot)) == 1:
                 return Offer(view=self.view, has_save=has_save)
             part = self._get_own_part()
-            previous = {str(Path(part.root, name)): entry.version for name, entry in part.files.items()} if part else {}
+            previous = {part.get_path(name): entry.version for name, entry in part.files.items()} if part else {}
             return Offer(
                 view=self.view,
                 has_save=has_save,
-                files={disk.shorten(path): entry for path, entry in files.items()},
+                files={disk.shorten(path): entry for path, entry in files.items() if not disk.is_apart(path)},
                 unfinished=frozenset(map(disk.shorten, unfinished)),
                 held=frozenset(disk.shorten(path) for path in files if previous.get(path) == files[path].version),
             )
@@ -354,8 +379,9 @@ class Watcher:
                 return False
             own = {disk.shorten(path): entry for path, entry in candidate.files.items()}
             if assignment.files is not None:
-                candidate.files = {disk.expand(name): entry for name, (_, entry) in assignment.files.items()}
-                own = {name: entry for name, (slot, entry) in assignment.files.items() if slot == self.slot}
+                apart = {path: entry for path, entry in candidate.files.items() if disk.is_apart(path)}
+                candidate.files = apart | {disk.expand(name): entry for name, (_, entry) in assignment.files.items()}
+                own = apart | {name: entry for name, (slot, entry) in assignment.files.items() if slot == self.slot}
             part = self._describe_part(candidate, own)
             # Only the second save shows whether the script overwrites its files, unless a declared name has the step.
             is_unknown = self.newest is None or self.newest.kind < part.kind
@@ -381,12 +407,10 @@ class Watcher:
         self.stages = candidate.stages
         self._kept = candidate.kept
         self._digests = part.digests
-        self._update = candidate.files
         journal.saves = {str(Path(part.root, name)): save for name, save in part.saves.items()}
         journal.newest = part.checkpoint
         journal.is_refilled = False
         journal.unused = set()
-        journal.doubtful = set()
         place = self.name or part.root
         reason = candidate.proposal.save.reason
         logger.info("found checkpoint %s in %s, because %s", part.checkpoint, place, reason)
@@ -397,11 +421,15 @@ class Watcher:
         local = self._staging.parts.get(self.newest.checkpoint) if self.newest else None
         return local.part if local else None
 
-    def _drop_replaced_saves(self, files: dict[str, FileEntry], kept: Sequence[str]) -> dict[str, FileEntry]:
-        """Leave out the saves that their framework no longer needs.
+    @property
+    def _stores_older_saves(self) -> bool:
+        """A persistent volume keeps them by itself, and `checkpoint.keep` is the user's limit for the store."""
+        return self._follows_script and len(self.members) == 1 and not self._disk.is_persistent(self._disk.base)
 
-        `checkpoint.keep` decides how long the store has them.
-        """
+    def _drop_replaced_saves(self, files: dict[str, FileEntry], kept: Sequence[str]) -> dict[str, FileEntry]:
+        """Leave out a framework's older saves, such as `checkpoint-100`, unless the store must keep them."""
+        if self._stores_older_saves:
+            return files
         saves = self._disk.journal.saves
         replaced = {path for path, save in saves.items() if save.kind is SaveKind.FRAMEWORK}
         remaining = {}
@@ -451,7 +479,8 @@ class Watcher:
         paths = set(saved) if save.kind is SaveKind.OBSERVED else set(candidate.paths) - disk.journal.roots.keys()
         # Without a stage, the script itself has reported the save, and may need the older ones.
         kind = save.kind if proposal.stages else min(save.kind, SaveKind.DECLARED)
-        record = SaveRecord(kind, proposal.checkpoint, max(saved.values(), default=0))
+        is_stored_while_kept = kind is SaveKind.FRAMEWORK and self._stores_older_saves
+        record = SaveRecord(kind, proposal.checkpoint, max(saved.values(), default=0), is_stored_while_kept)
         saves = disk.journal.saves | dict.fromkeys(paths, record)
         offset = proposal.stages[-1].offset if proposal.stages and proposal.is_of_stage else 0
         part = replace(
@@ -461,7 +490,6 @@ class Watcher:
             kind=save.kind,
             name=save.name,
             slots=rules.list_members(proposal.volumes, self.slot),
-            files=dict(sorted(files.items())),
             saves={disk.shorten(path): item for path, item in saves.items()},
             kept=tuple(map(disk.shorten, candidate.kept)),
             prefers_newest=self.activity.uses_ray or rules.UNKNOWN_VOLUME in proposal.volumes,
@@ -472,6 +500,20 @@ class Watcher:
             excess_steps=proposal.excess_steps,
             digests=candidate.digests,
         )
+        return self._fill_part(part, files)
+
+    def _fill_part(self, part: CheckpointPart, files: dict[str, FileEntry]) -> CheckpointPart:
+        """Give a part its files by name, with the facts that a restore needs about them."""
+        disk = self._disk
+        paths = map(part.get_path, files) if disk.inputs else ()
+        part = replace(
+            part,
+            files=dict(sorted(files.items())),
+            marks=disk.journal.marks,
+            workspace=disk.workspace,
+            replaced_inputs={path: disk.inputs[path] for path in paths if path in disk.inputs},
+            unused=tuple(disk.journal.unused) if part.token == NO_CHECKPOINT else (),
+        )
         return self._signer.sign_part(part, disk.journal.roots)
 
     def _describe_empty_part(self) -> CheckpointPart:
@@ -479,63 +521,61 @@ class Watcher:
             checkpoint=CheckpointId(0, self.attempt),
             token=NO_CHECKPOINT,
             kind=SaveKind.MIRRORED,
-            root=self._disk.root,
+            root=self._disk.base,
             name="",
-            slots=(self.slot,),
+            slots=self.members,
             nodes=self._config.nodes,
             world_size=self._config.nodes * self._config.ranks_per_node,
             files={},
-            marks=self._disk.journal.marks,
-            has_discovered_root=self._disk.is_discovered(self._disk.root),
+            has_discovered_root=self._disk.is_discovered(self._disk.base),
         )
 
-    def describe_update(self) -> CheckpointPart | None:
-        """Return this pod's part with what has changed besides the save, or None if there is nothing new to store.
+    # --- Updates ---
 
-        A shared volume outlives its pods, so it needs no updates.
-        """
-        with self._disk.access():
-            base = self._get_own_part()
-            if self.newest is None and self._config.checkpoint_directory and not self._disk.journal.unused:
-                base = self._describe_empty_part()
-            files = self.tracker.describe_update(self._update) if base and len(self.members) == 1 else None
-            if base is None or files is None:
-                return None
-            files = self._drop_replaced_saves(files, [self.name or base.root, *self._kept])
-            files = {path: entry for path, entry in files.items() if path not in self._disk.journal.doubtful}
-            before = self._update
-            self._update = files
-            if _list_versions(files) == _list_versions(before):
-                return None
-            named = {path.removeprefix(f"{base.root}/"): files[path] for path in sorted(files)}
-            part = replace(base, files=named, marks=self._disk.journal.marks)
-            return self._signer.sign_part(part, self._disk.journal.roots)
+    def describe_update(self, *, is_final: bool = False) -> CheckpointPart | None:
+        """Return this pod's part of the last checkpoint with what has changed since, or None if that must wait.
 
-    # --- The end ---
-
-    def list_outputs(self) -> SourceOutputs:
-        """Return the job's files, other than declared directories that a checkpoint has.
-
-        One pod lists a shared volume.
+        The final update has the directories as the last process has left them.
         """
         disk = self._disk
-        workspace = self._config.working_directory
-        roots = frozenset(map(Path, disk.journal.roots))
-        if not roots or self.members[0] != self.slot:
-            return SourceOutputs({}, roots)
-        files = {path: file.entry.version for path, file in self.tracker.files.items()}
-        for root in roots:
-            if workspace is not None and root.is_relative_to(Path(workspace).resolve()):
-                files |= disk.list_below(str(root))  # The uploader leaves out the inputs.
-        saves = {path: save for path, save in disk.journal.saves.items() if save.kind >= SaveKind.DECLARED}
-        outputs = {}
-        base = os.path.commonpath(list(roots))
-        for path, version in files.items():
-            save = find_container(path.rpartition("/")[0], saves)
-            is_in_checkpoint = save is not None and version.modified_ns <= saves[save].modified_ns
-            if not is_in_checkpoint and path not in disk.journal.copies and Path(path).is_file():
-                outputs[os.path.relpath(path, base)] = Path(path)
-        return SourceOutputs(outputs, roots)
+        with disk.access():
+            own = self._get_own_part()
+            files = self._list_final_files() if is_final else self.tracker.describe_update()
+            if files is None or not disk.base:
+                return None
+            self.tracker.previous = files
+            if len(self.members) > 1:
+                files = self._select_share(files, own, is_final=is_final)
+            base = self._describe_empty_part()
+            if self.newest is not None:
+                base = own or replace(self.newest, slots=base.slots, nodes=base.nodes, world_size=base.world_size)
+            files = self._drop_replaced_saves(files, [self.name or base.root, *self._kept])
+            if base.root in disk.journal.roots:
+                files = {path.removeprefix(f"{base.root}/"): entry for path, entry in files.items()}
+            return self._fill_part(replace(base, is_final=is_final), files)
+
+    def _list_final_files(self) -> dict[str, FileEntry]:
+        journal = self._disk.journal
+        in_any_pod = list(map(self._disk.expand, self.orders.unfinished))
+        restores_save = journal.has_unfinished_save or bool(in_any_pod)
+        return self.tracker.describe_final_update([*journal.unfinished, *in_any_pod], restores_save=restores_save)
+
+    def _select_share(
+        self, files: dict[str, FileEntry], own: CheckpointPart | None, *, is_final: bool
+    ) -> dict[str, FileEntry]:
+        """Return what this pod stores of a shared volume, which outlives its pods and needs only the final update.
+
+        Each pod keeps its share of the checkpoint, and the first one adds the changes.
+        """
+        share = {own.get_path(name): entry for name, entry in own.files.items()} if own else {}
+        is_first = is_final and self.slot == self.members[0]
+        selected = {path: entry for path, entry in share.items() if path in files or not is_final}
+        for path, entry in files.items():
+            known = self.tracker.known.get(path)
+            is_changed = own is None or known is None or known.version != entry.version
+            if self._disk.is_apart(path) or (is_first and is_changed):
+                selected[path] = entry
+        return selected
 
     def close(self) -> None:
         """Hand over to the next attempt."""
@@ -550,7 +590,3 @@ class Watcher:
                 self._disk.journal.unused.update(
                     root for root, is_whole in self._disk.journal.roots.items() if is_whole
                 )
-
-
-def _list_versions(files: dict[str, FileEntry]) -> dict[str, FileVersion]:
-    return {path: entry.version for path, entry in files.items()}

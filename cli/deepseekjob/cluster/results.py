@@ -39,7 +39,7 @@ from deepseekjob.notices import report_hint, report_warning
 
 ProgressCallback = Callable[[int, int], None]
 """Receives the bytes that were written so far, and their total."""
-LIVE_COMMAND = (names.AGENT_PYTHON, "-m", "ciuic_agent.checkpoints.live_outputs")
+LIVE_COMMAND = (names.AGENT_PYTHON, "-m", "ciuic_agent.project.live_files")
 MAX_LIVE_FILE_BYTES = 64 * 1024**2
 """A larger file of a running job is usually a checkpoint, so it is read from the training pod only on request."""
 LAST_EXPORT_FILES = ("config.json", "adapter_config.json")

@@ -57,28 +57,13 @@ def test_nothing_is_written_through_a_link(tmp_path: Path) -> None:
     assert (tmp_path / "root/lib/model.py").read_text() == "3"
 
 
-def test_only_changed_files_are_restored_and_their_hard_links_keep_the_change(tmp_path: Path) -> None:
-    files = {"run.sh": "#!/bin/sh", "last.pt": "old", "train.py": ""}
-    root = tmp_path / "root"
-    snapshot = receive(tmp_path, files)
-    assert snapshot.extract() == list(files) and os.access(root / "run.sh", os.X_OK)
-    (root / "last.pt").write_text("trained")
-    (root / "staged").hardlink_to(root / "last.pt")
-    assert snapshot.extract() == ["last.pt"]
-    assert ((root / "last.pt").read_text(), (root / "staged").read_text()) == ("old", "trained")
-    assert receive(tmp_path, files).extract() == []  # A restarted agent compares the content.
-
-
-def test_restart_keeps_a_checkpoint_that_has_replaced_an_uploaded_one(tmp_path: Path) -> None:
-    files = {"last.pt": "\0local", "config.yaml": "a"}
-    root = tmp_path / "root"
-    snapshot = receive(tmp_path, files)
-    snapshot.extract()
-    (root / "last.pt").write_text("\0trained")
-    (root / "config.yaml").write_text("b")
-    assert snapshot.extract(keeps_binary_files=True) == ["config.yaml"]
-    assert snapshot.extract(keeps_binary_files=True) == [] and not snapshot.is_unchanged(root / "last.pt")
-    assert (root / "last.pt").read_text() == "\0trained"
+def test_digests_show_which_files_differ_between_two_uploads(tmp_path: Path) -> None:
+    first = receive(tmp_path, {"run.sh": "#!/bin/sh", "config.yaml": "a"})
+    first.extract()
+    assert os.access(tmp_path / "root/run.sh", os.X_OK)
+    before = first.hash_files()
+    after = receive(tmp_path, {"run.sh": "#!/bin/sh", "config.yaml": "b"}).hash_files()
+    assert [path for path in before if before[path] != after[path]] == [str(tmp_path / "root/config.yaml")]
 
 
 def test_truncated_archive_is_not_kept(tmp_path: Path) -> None:
@@ -87,12 +72,3 @@ def test_truncated_archive_is_not_kept(tmp_path: Path) -> None:
     with pytest.raises(PreparationError, match="is damaged"):
         snapshot.receive([archive[:-9]], "s3://code")
     assert not snapshot.is_downloaded
-
-
-def test_what_the_installation_has_changed_is_not_restored(tmp_path: Path) -> None:
-    snapshot = receive(tmp_path, {"version.py": "unknown", "train.py": ""})
-    snapshot.extract()
-    (tmp_path / "root/version.py").write_text("1.0")
-    snapshot.keep_changes()
-    (tmp_path / "root/train.py").unlink()
-    assert snapshot.extract() == ["train.py"]

@@ -1,8 +1,10 @@
-"""No file is lost, whatever a script calls its saves, however long they take, and wherever it is killed.
+"""The directory behaves like a volume, whatever a script calls its saves, however long they take, and wherever it ends.
 
-- After a success, every file that the job has written is in the store.
-- After a failure, the files of each save are from one moment and none is torn, and a surviving disk lacks no finished
-  result.
+- After any stop that the agent survives, the script finds its files as it left them, also on a new disk. Only a save
+  that is provably unfinished is undone.
+- After a lost disk, all pods get the same version of each save.
+
+The script and the clock are simulated. The differential suite checks the same promise with real programs.
 """
 
 import itertools
@@ -76,6 +78,8 @@ class Run:
     job: SavingJob
     results: dict[str, str] = field(default_factory=dict)
     """The files of pod 0 that are no part of a save."""
+    is_provably_saving: bool = False
+    """Whether the hook, an open file of a declared save, a missing marker or a missing part shows a save under way."""
     saved_step: int = 0
     """The last save after which the ranks have moved on."""
 
@@ -96,7 +100,9 @@ class Run:
                 yield from self._save(pod.script, step, slot)
             if self.program.method == "marker":
                 job.script.write(f"{self.program.name_save(step)}/DONE", "")
+                self.is_provably_saving = False
                 yield
+            self.is_provably_saving = False
             job.step(step + 1, 9)
             job.step(step + 2, 9)
             self.saved_step = step
@@ -111,11 +117,14 @@ class Run:
                 script.begin_save(name)
             script.write(name, f"{step} begin", keep_open=Access.WRITE)
             self.job.wait(program.write_seconds)
+            self.is_provably_saving = program.method != "mirror"
             yield
             script.write(name, " end", "a")
             if program.method == "hook":
                 script.finish_save()
             self.job.wait(program.pause_seconds)
+            may_lack_part = slot > 0 and program.method != "mirror"
+            self.is_provably_saving = may_lack_part or program.method in ("framework", "marker")
             yield
         if program.method == "framework":
             script.finish_save(Scope.RANK, is_declared=True)
@@ -145,16 +154,36 @@ def check_saves(*trees: dict[str, str]) -> None:
     assert all(len(texts) == 1 for texts in steps.values()), trees
 
 
+def merge_trees(job: SavingJob) -> dict[str, str]:
+    """Return what one volume for all pods would hold: each file as the pod that writes it has it."""
+    merged = {}
+    for slot, pod in enumerate(job.pods):
+        for name, text in pod.read_files().items():
+            writer = 1 if name.endswith(("model-1", "optimizer-1")) else 0
+            if slot == writer:
+                merged[name] = text
+    return merged
+
+
+def play_until(run: Run, position: float) -> None:
+    writes = len(SAVE_STEPS) * (4 * run.program.nodes + 3)
+    for _ in itertools.islice(run.play(), round(position * writes)):
+        pass
+
+
+def leaves_older_saves_to_the_volume(program: Program) -> bool:
+    return program.method == "framework" and program.is_shared and program.nodes > 1
+
+
 @settings(PROPERTY, max_examples=PROPERTY.max_examples // 3)
 @given(PROGRAMS)
 def test_success_stores_every_file(program: Program) -> None:
     with tempfile.TemporaryDirectory() as directory:
         run = start(program, directory)
-        for _ in run.play():
-            pass
+        play_until(run, 2.0)
         job = run.job
-        job.pods[-1].script.write("final", "weights")
-        job.end(Ending.SUCCEEDED)
+        job.script.write("final", "weights")
+        job.stop(Ending.SUCCEEDED)
 
         checkpoints = [job.read_stored(checkpoint) for checkpoint in sorted(job.run.list_checkpoints())]
         for files in checkpoints:
@@ -164,45 +193,63 @@ def test_success_stores_every_file(program: Program) -> None:
         if program.method != "mirror":
             steps = [step for step in job.list_steps() if step >= SAVE_STEPS[0]]
             assert steps == list(SAVE_STEPS), "once saves are seen, logs and results are no progress"
-        # Only a framework can say that an older save is no longer needed, which leaves it to checkpoint.keep.
-        stored = {item for files in checkpoints[0 if program.method == "framework" else -1 :] for item in files.items()}
-        stored |= {
-            (name, path.read_text()) for pod in job.pods for name, path in pod.watcher.list_outputs().files.items()
-        }
-        assert all(pod.read_files().items() <= stored for pod in job.pods)
+        expected = merge_trees(job)
+        if leaves_older_saves_to_the_volume(program):
+            expected = run.results | program.describe_save(SAVE_STEPS[-1]) | {"final": "weights"}
+        for slot in range(program.nodes):
+            job.replace_pod(slot)
+        job.start()
+        assert merge_trees(job) == expected
 
 
 @PROPERTY
-@given(PROGRAMS, st.floats(0, 1), st.sampled_from(("ranks", "pod", "disk")), st.integers(0, 1))
-def test_failure_leaves_whole_saves_and_all_results(program: Program, position: float, lost: str, slot: int) -> None:
+@given(PROGRAMS, st.floats(0, 1), st.booleans())
+def test_kill_leaves_what_a_volume_would_have(program: Program, position: float, loses_disks: bool) -> None:
     with tempfile.TemporaryDirectory() as directory:
         run = start(program, directory)
-        slot = slot % program.nodes
         job = run.job
-        loses_disk = lost == "disk" and not (program.is_shared and program.nodes > 1)
-        writes = len(SAVE_STEPS) * (4 * program.nodes + 3)
-        for _ in itertools.islice(run.play(), round(position * writes)):
-            pass
-        if lost == "ranks":
-            job.end()
-        else:
-            job.replace_pod(slot, keeps_disk=not loses_disk)
+        play_until(run, position)
+        volume = merge_trees(job)
+        job.stop(Ending.KILLED)
+        for slot in range(program.nodes) if loses_disks and not leaves_older_saves_to_the_volume(program) else ():
+            job.replace_pod(slot)
+        job.start()
+
+        found = merge_trees(job)
+        assert run.results.items() <= found.items()
+        if not run.is_provably_saving:
+            assert found == volume
+            return
+        if program.method == "marker":  # Without a pattern, only the marker shows that a directory is a save.
+            found = {name: text for name, text in found.items() if f"{name.partition('/')[0]}/DONE" in found}
+        is_between_files = found == volume and all(text.endswith("end") for text in found.values() if "begin" in text)
+        if not is_between_files or program.method in ("framework", "marker"):
+            check_saves(found)
+            assert not run.saved_step or program.describe_save(run.saved_step).items() <= found.items()
+
+
+@PROPERTY
+@given(PROGRAMS, st.floats(0, 1), st.booleans(), st.integers(0, 1))
+def test_lost_pod_leaves_all_pods_the_same_save(program: Program, position: float, keeps_disk: bool, slot: int) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        run = start(program, directory)
+        job = run.job
+        slot %= program.nodes
+        keeps_disk |= program.is_shared and program.nodes > 1
+        play_until(run, position)
+        job.replace_pod(slot, keeps_disk=keeps_disk)
         checkpoint = job.start()
 
         trees = [pod.read_files() for pod in job.pods]
-        check_saves(*trees)
         for stored in job.run.list_checkpoints():
             check_saves(job.read_stored(stored))
-        if not loses_disk or slot != 0:
+        if keeps_disk or slot != 0:
             assert run.results.items() <= trees[0].items()
-        if run.saved_step:
-            assert checkpoint is not None and checkpoint.step >= run.saved_step
-            whole = [
-                step
-                for step in SAVE_STEPS
-                if all(program.describe_save(step).items() <= tree.items() for tree in trees)
-            ]
-            assert max(whole) >= run.saved_step
-            if program.method in DECLARED:
-                assert checkpoint.step in whole
-                assert job.pods[0].watcher.name == str(job.script.root / program.name_save(checkpoint.step))
+        if not run.saved_step:
+            return
+        assert checkpoint is not None and checkpoint.step >= run.saved_step
+        if program.method in DECLARED:
+            assert job.pods[0].watcher.name == str(job.script.root / program.name_save(checkpoint.step))
+        if not keeps_disk:
+            step = max(step for step in SAVE_STEPS if step <= checkpoint.step)
+            assert all(program.describe_save(step).items() <= tree.items() for tree in trees)

@@ -3,6 +3,8 @@
 import errno
 import os
 import shutil
+from contextlib import nullcontext
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -11,12 +13,17 @@ import pytest
 from ciuic.ipc.checkpoint_directory import BatchDigest, Observations, Scope, TrainingStage
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.saves import attempt, disk
+from ciuic_agent.saves.plan import build_plan, open_stored
 from ciuic_agent.saves.rules import Offer, View, divide_files
 from ciuic_agent.saves.tracker import Access
 from ciuic_api.wire.lineage import CheckpointId
+from ciuic_api.wire.messages import RetentionPolicy
+from ciuic_store.locations import Fetcher
+from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.parts import FileEntry, FileVersion
-from tests.support.checkpoint_files import write_file
-from tests.support.saving_job import SavingJob
+from ciuic_store.retention import select_deletions
+from tests.support.checkpoint_files import read_tree, write_file
+from tests.support.saving_job import Pod, SavingJob
 
 MIB = 2**20
 
@@ -140,14 +147,12 @@ def test_program_without_steps_needs_one_quiet_period(tmp_path: Path) -> None:
     assert job.read_stored().keys() == {"model", "optimizer"}
 
 
-def test_program_that_is_never_quiet_is_mirrored_between_its_saves(tmp_path: Path) -> None:
+def test_program_that_is_never_quiet_is_still_mirrored(tmp_path: Path) -> None:
     job = SavingJob(tmp_path)
-    for number in range(16):
-        for name, seconds in (("model", 2), ("optimizer", 7)):
-            job.script.write(f"{number}/{name}")
-            job.wait(seconds, polls=seconds)
-    counts = [len(job.read_stored(checkpoint)) for checkpoint in job.run.list_checkpoints()]
-    assert len(counts) == 2 and all(count % 2 == 0 for count in counts)
+    for number in range(32):
+        job.script.write(f"{number}/model")
+        job.wait(4, polls=4)
+    assert len(job.list_steps()) == 2
 
 
 def test_restored_directories_keep_the_order_of_their_times(tmp_path: Path) -> None:
@@ -160,34 +165,127 @@ def test_restored_directories_keep_the_order_of_their_times(tmp_path: Path) -> N
     assert {path: path.stat().st_mtime_ns for path in times_ns} == times_ns
 
 
-@pytest.mark.parametrize("name", ["optimizer", "{}/optimizer"])
-def test_torn_save_is_undone_whole(tmp_path: Path, name: str) -> None:
-    job = SavingJob(tmp_path)
+@pytest.mark.parametrize("later_steps", [0, 2])
+@pytest.mark.parametrize("loses_disk", [False, True])
+def test_declared_save_that_is_open_at_a_kill_is_undone_whole(
+    tmp_path: Path, later_steps: int, loses_disk: bool
+) -> None:
+    job = SavingJob(tmp_path, checkpoint_pattern="step-*")
     for step, access in ((10, None), (20, None), (30, Access.WRITE)):
         job.step(step, 9)
-        job.script.write(f"{step}/model")
-        job.script.write(name.format(step), str(step), keep_open=access)
+        job.script.write(f"step-{step}/model")
+        job.script.write(f"step-{step}/optimizer", str(step), keep_open=access)
+        job.wait()
+    for later in range(later_steps):  # A thread writes the save.
+        job.step(31 + later)
+    job.stop(Ending.KILLED)
+    if loses_disk:
+        job.replace_pod()
+    assert job.start() == CheckpointId(20, 1) and job.pods[0].read_files() == job.read_stored()
+    assert not (job.script.root / "step-30").exists()
+
+
+@pytest.mark.parametrize("has_closed", [False, True])
+def test_scan_between_a_kill_and_its_report_does_not_finish_a_save(tmp_path: Path, has_closed: bool) -> None:
+    job = SavingJob(tmp_path, checkpoint_pattern="last.pt")
+    job.step(10)
+    job.script.write("last.pt", keep_open=Access.WRITE)
+    job.wait()
+    job.script.interrupted = set() if has_closed else set(job.script.open_files)
+    job.script.open_files.clear()
+    job.wait()
+    job.end()
+    assert job.list_steps() == [10] * has_closed
+
+
+@pytest.mark.parametrize("is_observed", [False, True])
+def test_save_with_fewer_files_than_usual_is_a_save(tmp_path: Path, is_observed: bool) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    for step, names in ((10, ("last.pt", "best.pt")), (20, ("last.pt", "best.pt")), (30, ("last.pt",))):
+        job.step(step, 9)
+        for name in names:
+            with job.script.saving(name) if is_observed else nullcontext():
+                job.script.write(name, str(step))
         job.wait()
     job.end()
     job.start()
-    assert job.pods[0].read_files() == job.read_stored() and job.read_stored()[name.format(20)] == "20"
-    assert not (job.script.root / "30").exists()
+    assert [pod.read_files() for pod in job.pods] == [{"last.pt": "30", "best.pt": "20"}] * 2
 
 
-def test_save_with_fewer_files_than_usual_stays_with_a_warning(tmp_path: Path) -> None:
-    job = SavingJob(tmp_path)
-    for step, names in ((10, ("model", "optimizer")), (20, ("final",))):
+def test_declared_save_that_lacks_the_part_of_a_pod_is_undone(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2, checkpoint_pattern="step-*")
+    for step, pods in ((10, job.pods), (20, job.pods[:1])):
+        job.step(step, 9)
+        for slot, pod in enumerate(pods):
+            pod.script.write(f"step-{step}/shard-{slot}")
+        job.wait()
+    job.end(Ending.FAILED)
+    assert job.start() == CheckpointId(10, 1) and not (job.script.root / "step-20").exists()
+
+
+def test_deletion_in_the_last_save_is_mirrored_but_not_while_it_is_replaced(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, checkpoint_pattern="step-*")
+    job.step(10)
+    for name in ("model", "in-progress"):
+        job.script.write(f"step-10/{name}")
+    job.wait()
+    job.step(11)
+    (job.script.root / "step-10/in-progress").unlink()
+    for step in (12, 13):
         job.step(step)
-        for name in names:
-            with job.script.saving(name):
-                job.script.write(name)
-    job.end()
-    assert job.start() == CheckpointId(10, 1) and "final" in job.pods[0].read_files()
-    assert "final was left in place" in list_findings(job)[0]
+    job.update_mirror()
+    shutil.rmtree(job.script.root / "step-10")
+    job.wait()
     job.update_mirror()
     job.replace_pod()
     job.start()
-    assert job.pods[0].read_files().keys() == {"model", "optimizer"}, "a new pod gets no half of a save"
+    assert job.pods[0].read_files().keys() == {"step-10/model"}
+
+
+def test_final_update_has_a_mapped_file_whose_time_has_not_changed(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    job.script.write("rows.bin", "0000")
+    save_state(job, 10)
+    path = job.script.root / "rows.bin"
+    modified_ns = path.stat().st_mtime_ns
+    job.script.write("rows.bin", "0110", keep_open=Access.UPDATE)
+    os.utime(path, ns=(modified_ns, modified_ns))
+    job.script.write("log")
+    job.step(12)
+    job.stop()
+    job.replace_pod()
+    job.start()
+    assert job.pods[0].read_files()["rows.bin"] == "0110"
+
+
+def test_final_update_keeps_the_previous_version(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    save_state(job, 10)
+    job.script.write("result", "first")
+    job.wait()
+    job.update_mirror()
+    job.script.write("result", "second")
+    job.stop()
+    (final,) = tmp_path.glob("store/run/mirror/*/0.final.json")
+    final.write_text("damaged")
+    job.replace_pod()
+    job.start()
+    assert job.pods[0].read_files()["result"] == "first"
+
+
+def test_directory_with_too_many_files_is_named_and_the_rest_is_stored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk, "MAX_FILES", 30)
+    job = SavingJob(tmp_path)
+    for number in range(40):
+        job.script.write(f"data/features/{number // 5}/{number}")
+    job.script.write("data/vocabulary")
+    save_state(job, 10)
+    features = str(job.script.root / "data/features")
+    assert job.read_stored().keys() == {"data/vocabulary", "last.pt"} and features in list_findings(job)[0]
+    job.stop(Ending.SUCCEEDED)
+    assert job.pods[0].saves.list_missing_results() == [features]
 
 
 def test_save_that_is_renamed_into_place_is_found(tmp_path: Path) -> None:
@@ -456,10 +554,168 @@ def test_file_that_changes_before_each_upload_is_never_committed(
     assert not job.list_steps() and "keep changing" in list_findings(job)[0]
 
 
-def test_save_on_a_stop_counts_only_if_the_script_has_exited_cleanly(tmp_path: Path) -> None:
-    for ending, expected in ((Ending.STOPPED, [10]), (Ending.KILLED, [])):
-        job = SavingJob(tmp_path / ending.value)
-        job.step(10)
-        job.script.write("state.pkl")
-        job.end(ending)
-        assert job.list_steps() == expected
+@pytest.mark.parametrize("ending", list(Ending))
+def test_last_save_counts_however_the_script_has_ended(tmp_path: Path, ending: Ending) -> None:
+    job = SavingJob(tmp_path, checkpoint_pattern="state.pkl")
+    job.step(10)
+    job.script.write("state.pkl")
+    job.end(ending)
+    assert job.list_steps() == [10]
+
+
+def test_save_of_a_handler_counts_although_it_was_open_at_the_last_scan(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, checkpoint_pattern="state.pkl")
+    job.step(10)
+    job.script.write("state.pkl", keep_open=Access.WRITE)
+    job.wait()
+    job.end(Ending.STOPPED)
+    assert job.list_steps() == [10]
+
+
+# --- A framework's older saves ---
+
+
+def save_with_framework(job: SavingJob, step: int, size_bytes: int = 2) -> None:
+    stage = TrainingStage("1", "Test", str(job.script.root))
+    job.script.report(steps=(step,), reports_saves=True, is_stage_running=True, stages=(stage,))
+    with job.script.saving(f"checkpoint-{step}", Scope.RANK):
+        job.script.write(f"checkpoint-{step}/model", str(step).ljust(size_bytes))
+    job.wait()
+
+
+def expire(job: SavingJob) -> list[int]:
+    inventory = job.run.take_inventory(len(job.lineage), job.lineage, datetime.now(UTC))
+    return sorted(checkpoint.step for checkpoint in select_deletions(inventory, job.keep))
+
+
+@pytest.mark.parametrize("limit", [None, "keep", "volume"])
+def test_store_keeps_the_saves_that_a_framework_keeps(tmp_path: Path, limit: str | None) -> None:
+    persistent_paths = (str(tmp_path),) if limit == "volume" else ()
+    job = SavingJob(tmp_path, keep=RetentionPolicy(follows_script=limit != "keep"), persistent_paths=persistent_paths)
+    for step in range(10, 70, 10):
+        if step == 60:
+            shutil.rmtree(job.script.root / "checkpoint-20")
+        save_with_framework(job, step)
+    assert expire(job) == ([10, 20, 30] if limit else [20])
+    assert len(job.read_stored()) == (1 if limit else 5)
+
+
+def test_restart_does_not_wait_for_older_saves_and_does_not_take_them_for_deleted(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for step in (10, 20, 30):
+        save_with_framework(job, step, BLOCK_BYTES + 1)
+    job.replace_pod()
+    job.start()
+    assert job.pods[0].read_files().keys() == {"checkpoint-30/model"}
+    (job.script.root / "checkpoint-10").rmdir()
+    save_with_framework(job, 40)
+    assert job.read_stored().keys() == {f"checkpoint-{step}/model" for step in (20, 30, 40)}
+    assert job.count_stored_bytes() < 3 * BLOCK_BYTES + MIB
+
+    restarted = job.pods[0].saves.attempt
+    assert restarted is not None
+    restarted._loaded = None  # The ranks have resumed.
+    restarted._fetch_unfetched(tmp_path)
+    assert job.pods[0].read_files() == job.read_stored()
+
+
+def test_newest_save_is_committed_before_the_skipped_ones_are_uploaded(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    job.is_store_up = False
+    for step in (10, 20, 30):
+        save_with_framework(job, step, BLOCK_BYTES + 1)
+    job.is_store_up = True
+    job.wait()
+    job.wait()
+    assert job.read_stored().keys() == {"checkpoint-10/model", "checkpoint-30/model"}
+    job.update_mirror()
+    assert job.count_stored_bytes() == 3 * (BLOCK_BYTES + 1)
+
+
+# --- Changes by a person ---
+
+
+@pytest.mark.parametrize("was_torn", [False, True])
+def test_save_that_a_person_has_replaced_stays(tmp_path: Path, was_torn: bool) -> None:
+    job = SavingJob(tmp_path, checkpoint_pattern="last.pt")
+    save_state(job, 10)
+    if was_torn:
+        job.script.begin_save("last.pt")
+        job.script.write("last.pt", "torn")
+    job.stop(Ending.KILLED)
+    job.replace_pod(keeps_disk=True)
+    write_old_file(job.script.root / "last.pt", "5")
+    job.start()
+    assert job.pods[0].read_files() == {"last.pt": "5"}
+
+
+def test_job_goes_back_if_a_person_has_deleted_the_newest_save_of_a_framework(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for step in (10, 20):
+        save_with_framework(job, step)
+    job.stop()
+    shutil.rmtree(job.script.root / "checkpoint-20")
+    with pytest.raises(DamagedCheckpointError, match="checkpoint-20 was deleted"):
+        job.start()
+
+
+# --- The workspace ---
+
+
+def write_workspace(pod: Pod, name: str, text: str) -> None:
+    pod.script.write(str(pod.workspace / name), text)
+
+
+def read_workspace(pod: Pod) -> dict[str, str]:
+    return {name: data.decode() for name, data in read_tree(pod.workspace).items() if not name.startswith(".ciuic")}
+
+
+@pytest.mark.parametrize("directory", ["", "workspace-0/workspace/out", "disk-0/out"])
+def test_workspace_is_mirrored_without_caches_and_inputs(tmp_path: Path, directory: str) -> None:
+    inputs = {"train.py": "code", "config.yaml": "a", "edited.yaml": "a"}
+    job = SavingJob(tmp_path, upload_files=inputs, checkpoint_directory=directory and str(tmp_path / directory))
+    for name in ("weights/stage-1", "config.yaml", "edited.yaml", ".cache/data", "venv/pyvenv.cfg"):
+        write_workspace(job.pods[0], name, "written")
+    (job.pods[0].workspace / "latest").symlink_to("weights")
+    job.wait(60)
+    job.stop()
+    assert not job.list_steps() and job.count_stored_bytes() == 3 * len("written")
+
+    job.upload_files = inputs | {"edited.yaml": "b"}
+    job.replace_pod()
+    job.start()
+    assert (job.pods[0].workspace / "latest").readlink() == Path("weights")
+    (job.pods[0].workspace / "latest").unlink()
+    expected = {"train.py": "code", "config.yaml": "written", "edited.yaml": "b", "weights/stage-1": "written"}
+    assert read_workspace(job.pods[0]) == expected
+
+
+def test_observed_save_in_the_workspace_is_a_checkpoint(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, upload_files={}, checkpoint_directory="")
+    path = str(job.pods[0].workspace / "out/last.pt")
+    save_state(job, 10, path)
+    job.step(20)
+    job.script.begin_save(path)
+    job.script.write(path, "torn")
+    job.end()
+    for _ in range(2):
+        assert job.start() == CheckpointId(10, 1) and read_workspace(job.pods[0]) == {"out/last.pt": "10"}
+        job.replace_pod()
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_pod_gets_back_only_its_own_workspace_and_that_of_pod_0(tmp_path: Path, is_shared: bool) -> None:
+    workspace = tmp_path / "workspace-0/workspace"
+    job = SavingJob(tmp_path, nodes=3, is_shared=is_shared, upload_files={}, working_directory=str(workspace))
+    for slot, pod in enumerate(job.pods):
+        pod.script.write(str(workspace / f"log-{slot}"))
+        pod.watcher.poll()
+        for other in set(job.pods) - {pod}:  # The workspaces have one path, and here also one disk.
+            other.watcher.tracker.ignore(pod.watcher.tracker.scan.listing)
+    save_state(job, 10)
+    (checkpoint,) = job.run.list_checkpoints()
+    fetcher = Fetcher(*open_stored(job.run, checkpoint, lambda: True))
+    members = range(3) if is_shared else ()
+    plan = build_plan(job.pods[2].config, fetcher, fetcher.read_parts(), 2, members=members)
+    owners = {Path(path).name: file.is_own for path, file in plan.files.items()}
+    assert owners == {"last.pt": is_shared, "log-0": False, "log-2": True}
