@@ -49,15 +49,18 @@ def test_snapshots_move_to_the_disk_and_resume_exactly(context: ForkServerContex
 
 
 def fail_first_uploads() -> None:
-    """Let the first upload of each checkpoint fail on rank 1."""
+    """Let the first upload of each checkpoint fail on rank 1, and let no rank repeat one that has succeeded."""
     put_shard = CheckpointRepository.put_shard
     failed = set()
+    stored = set()
 
     def fail_once(run: CheckpointRepository, record: Any, body: Any) -> None:
         if record.rank == 1 and record.checkpoint not in failed:
             failed.add(record.checkpoint)
             raise StoreUnreachableError("the store is down")
+        assert record.checkpoint not in stored
         put_shard(run, record, body)
+        stored.add(record.checkpoint)
 
     pytest.MonkeyPatch().setattr(CheckpointRepository, "put_shard", fail_once)
 
