@@ -18,9 +18,11 @@ from ciuic_agent.saves.rules import Offer, View, divide_files
 from ciuic_agent.saves.tracker import Access
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RetentionPolicy
+from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.parts import FileEntry, FileVersion
+from ciuic_store.repository import CheckpointRepository
 from ciuic_store.retention import select_deletions
 from tests.support.checkpoint_files import read_tree, write_file
 from tests.support.saving_job import Pod, SavingJob
@@ -81,6 +83,31 @@ def test_new_pod_gets_older_saves_logs_and_deletions_but_only_changes_are_upload
     assert job.pods[0].read_files() == {
         name: expected[name] for name in ("epoch_20.pt", "epoch_30.pt", "log", "sample.png")
     }
+
+
+def test_log_is_uploaded_once_across_saves_updates_and_pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = SavingJob(tmp_path)
+    uploaded: list[int] = []
+    put_chunk = CheckpointRepository.put_chunk
+
+    def count(run: CheckpointRepository, chunk: str, body: RangeReader) -> None:
+        uploaded.append(body.size_bytes)
+        put_chunk(run, chunk, body)
+
+    monkeypatch.setattr(CheckpointRepository, "put_chunk", count)
+    job.script.write("log", "x" * 2**20, "a")
+    for step in (10, 20):
+        job.script.write("log", "a" * 5000, "a")
+        save_state(job, step, f"epoch_{step}.pt", 1000)
+        job.script.write("log", "b" * 5000, "a")
+        job.step(step + 5)
+        job.update_mirror()
+        job.script.write("log", "c" * 5000, "a")
+        job.stop()
+        job.replace_pod()
+        job.start()
+    assert job.pods[0].read_files()["log"] == "x" * 2**20 + 2 * ("a" * 5000 + "b" * 5000 + "c" * 5000)
+    assert sum(uploaded) < 2**20 + 40_000
 
 
 def test_appended_results_are_mirrored_without_any_checkpoint(tmp_path: Path) -> None:
