@@ -113,6 +113,7 @@ class Coordinator:
         if restored is not None and restored.kind is SaveKind.FRAMEWORK and restored.stages:
             self._reported_step = restored.saved_step or -1
         self._mirror_at = -math.inf
+        self._has_mirrored_end = False
         self._failures = 0
 
     def poll(self) -> bool:
@@ -178,7 +179,8 @@ class Coordinator:
     def _find_save(self, views: Sequence[View]) -> CompleteSave | None:
         config = self._config
         is_due = self._clock() >= self._mirror_at or any(view.ending for view in views)
-        may_mirror = is_due and not self._sees_saves
+        # A file that no checkpoint can have, such as the database of another pod, remains a change forever.
+        may_mirror = is_due and not self._sees_saves and not self._has_mirrored_end
         declares_saves = self._has_declared or bool(config.checkpoint_pattern)
         save = rules.find_complete_save(views, Settings(declares_saves, bool(config.completion_marker), may_mirror))
         if save is None:
@@ -216,6 +218,7 @@ class Coordinator:
         self._newest = proposal.checkpoint
         self._has_declared |= save.kind is SaveKind.DECLARED
         self._sees_saves |= save.kind > SaveKind.MIRRORED
+        self._has_mirrored_end = all(offer.view.ending for offer in offers)
         if save.kind is SaveKind.FRAMEWORK and save.step is not None:
             self._reported_step = save.step
         self._mirror_at = self._clock() + max(MIRROR_SECONDS, MIRROR_PAUSE_FACTOR * (self._clock() - started_at))

@@ -58,6 +58,8 @@ class Scan:
     """Whether PyTorch is loaded and has computed nothing yet."""
     has_failed: bool = False
     """Whether a rank has failed, so that quiet files prove nothing."""
+    has_ended: bool = False
+    """Whether no process is left."""
 
 
 @dataclass(slots=True)
@@ -394,7 +396,8 @@ class Tracker:
         return entries, unfinished
 
     def _is_being_written(self, path: str, file: _File) -> bool:
-        return file.access is not None or is_within_any(path, self.scan.reported)
+        is_open = file.access is not None and not self.scan.has_ended
+        return is_open or file.is_in_use or is_within_any(path, self.scan.reported)
 
     def describe_update(self) -> dict[str, FileEntry] | None:
         """Return the last checkpoint with the logs, finished files and deletions since, while the script runs.

@@ -177,6 +177,7 @@ class Watcher:
                 reported=(*after.open_saves, *(path for report in reports for path in report.paths)),
                 is_starting=after.is_starting,
                 has_failed=self.ending in FAILURES or (self.has_failed_rank and ending is None),
+                has_ended=ending is not None,
             )
             tracker.observe(scan)
         declared = self._list_declared()

@@ -285,6 +285,28 @@ def test_final_update_has_a_mapped_file_whose_time_has_not_changed(tmp_path: Pat
     assert job.pods[0].read_files()["rows.bin"] == "0110"
 
 
+def test_database_on_a_shared_volume_does_not_cause_endless_checkpoints(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2, is_shared=True)
+    for step in (1, 2, 3):
+        job.pods[1].script.write("study.db", str(step), keep_open=Access.UPDATE)
+        job.step(step, 0.1)
+    job.stop()
+    assert len(job.list_steps()) <= 2
+
+
+def test_last_checkpoint_has_a_volatile_file_that_was_open_at_the_last_scan(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for step in range(1, 6):
+        job.script.report(steps=(step,))
+        job.script.write("state.json", str(step))
+        job.wait(polls=1)
+    job.script.write("state.json", "last", keep_open=Access.WRITE)
+    job.script.write("notes.txt")
+    job.wait(polls=1)
+    job.stop()
+    assert job.read_stored()["state.json"] == "last"
+
+
 def test_final_update_keeps_the_previous_version(tmp_path: Path) -> None:
     job = SavingJob(tmp_path)
     save_state(job, 10)
