@@ -217,9 +217,18 @@ class ProcessObserver:
                     if target and is_watched(target) and (access := _read_access(pid, descriptor.name)):
                         files[target] = max(access, files.get(target, access))
                         writers[target] = pid
+            for target in filter(is_watched, _list_mapped_files(pid)):
+                files[target] = Access.UPDATE
+                writers[target] = pid
         self.interrupted = {path for path, pid in self._writers.items() if path not in files and _has_ended(pid)}
         self._writers = writers
         return files
+
+
+def _list_mapped_files(pid: int) -> set[str]:
+    """Return the files that a process can change through its memory. `torch.from_file` keeps no descriptor for them."""
+    lines = procfs.read_file(pid, "maps").splitlines()
+    return {os.fsdecode(line.split(maxsplit=5)[-1]) for line in lines if b" rw-s " in line}
 
 
 def _has_ended(pid: int) -> bool:

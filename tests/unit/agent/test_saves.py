@@ -3,6 +3,8 @@
 import errno
 import os
 import shutil
+import subprocess
+import sys
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,6 +16,7 @@ from ciuic.ipc.checkpoint_directory import BatchDigest, Observations, Scope, Tra
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.saves import attempt, disk
 from ciuic_agent.saves.plan import build_plan, open_stored
+from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.rules import Offer, View, divide_files
 from ciuic_agent.saves.tracker import Access
 from ciuic_api.wire.lineage import CheckpointId
@@ -283,6 +286,18 @@ def test_final_update_has_a_mapped_file_whose_time_has_not_changed(tmp_path: Pat
     job.replace_pod()
     job.start()
     assert job.pods[0].read_files()["rows.bin"] == "0110"
+
+
+def test_mapped_file_is_open_without_a_descriptor(tmp_path: Path) -> None:
+    path = tmp_path / "replay buffer.bin"
+    path.write_bytes(bytes(8))
+    code = (
+        "import mmap, os, sys; rows = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0); os.closerange(3, 9);"
+        " print(flush=True); sys.stdin.read()"
+    )
+    with subprocess.Popen([sys.executable, "-c", code, path], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None and process.stdout.readline()
+        assert ProcessObserver(tmp_path, 1).list_open_files(str(path).__eq__) == {str(path): Access.UPDATE}
 
 
 def test_database_on_a_shared_volume_does_not_cause_endless_checkpoints(tmp_path: Path) -> None:
