@@ -35,7 +35,7 @@ from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
 from ciuic_agent.saves import rules
 from ciuic_agent.saves.confinement import PathSigner, confine_plan
 from ciuic_agent.saves.disk import Disk
-from ciuic_agent.saves.patterns import is_pointer, is_within_any
+from ciuic_agent.saves.patterns import Declarations, is_pointer, is_within_any
 from ciuic_agent.saves.plan import RestorePlan, build_plan, open_stored, place_files
 from ciuic_agent.saves.restore import Outcome, Preparer, describe_leftovers
 from ciuic_agent.saves.staging import StagingArea
@@ -154,7 +154,8 @@ class Preparation:
         slot = self.directive.slot
         automatic = self.automatic
         plan = self._open_directories(fetcher)
-        own = describe_leftovers(disk, self.directive, plan.checkpoint if plan else None)
+        declarations = Declarations(self._config.checkpoint_pattern, self._config.completion_marker, disk.journal.roots)
+        own = describe_leftovers(disk, declarations, self.directive, plan.checkpoint if plan else None)
         if self._config.nodes > 1:
             own = replace(own, probe=disk.create_probe())
         pods = self._gather("leftovers", own) or [own]

@@ -23,7 +23,7 @@ from pathlib import Path
 import msgspec
 
 from ciuic_agent.saves.disk import Disk, move_file
-from ciuic_agent.saves.patterns import is_pointer
+from ciuic_agent.saves.patterns import Declarations, is_pointer
 from ciuic_agent.saves.plan import RestoredFile, RestorePlan, create_files
 from ciuic_agent.saves.staging import StagingArea
 from ciuic_agent.saves.tracker import has_been_appended_to
@@ -63,7 +63,9 @@ class Outcome(msgspec.Struct, frozen=True):
     """Whether the script has deleted its checkpoint without a successor, as a sweep does before its next run."""
 
 
-def describe_leftovers(disk: Disk, directive: Directive, checkpoint: CheckpointId | None) -> Leftovers:
+def describe_leftovers(
+    disk: Disk, declarations: Declarations, directive: Directive, checkpoint: CheckpointId | None
+) -> Leftovers:
     journal = disk.journal
 
     def is_passed_over(other: CheckpointId | None) -> bool:
@@ -82,7 +84,12 @@ def describe_leftovers(disk: Disk, directive: Directive, checkpoint: CheckpointI
     if checkpoint is None and not journal.is_refilled:  # The script starts as it would by itself.
         later = [] if directive.keep.pins.abandoned else [*later, *passed_over]
         passed_over = []
-    is_untouched = journal.left is None or journal.left == disk.list_below(*journal.unfinished)
+    unfinished = set(journal.unfinished)
+    if journal.left is None:  # The pod was lost, and its script may have gone on after the last scan.
+        unfinished = {path for path in unfinished if not _ends_with_marker(disk, declarations, path)}
+    elif journal.left != disk.list_below(*unfinished):  # A person has changed these files.
+        unfinished = set()
+    is_resolved = bool(journal.unfinished) and not unfinished
     # A disk that has never had the checkpoint is like a new one. The job may have gone back, and then forward again.
     has_survived = journal.attempt > 0
     if checkpoint is not None:
@@ -91,14 +98,21 @@ def describe_leftovers(disk: Disk, directive: Directive, checkpoint: CheckpointI
         )
     return Leftovers(
         has_survived=has_survived,
-        unfinished=name(journal.unfinished) if is_untouched else (),
+        unfinished=name(unfinished),
         passed_over=name(passed_over),
         later=name(later),
         unused=name(journal.unused) if checkpoint is None and not journal.untaken else (),
-        must_rewind=(journal.has_unfinished_save and is_untouched) or is_passed_over(journal.newest),
+        must_rewind=(journal.has_unfinished_save and not is_resolved) or is_passed_over(journal.newest),
         step=journal.newest.step if journal.newest else -1,
         marks=journal.marks,
     )
+
+
+def _ends_with_marker(disk: Disk, declarations: Declarations, path: str) -> bool:
+    """Return whether the save around a path has a marker, such as `step-20/DONE`, and no newer file."""
+    files = disk.list_below(declarations.find_entry(path) or path)
+    last_ns = max((version.modified_ns for version in files.values()), default=0)
+    return any(declarations.is_marker(file) and version.modified_ns == last_ns for file, version in files.items())
 
 
 class Preparer:

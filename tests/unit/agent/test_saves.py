@@ -242,6 +242,22 @@ def test_save_with_fewer_files_than_usual_is_a_save(tmp_path: Path, is_observed:
     assert [pod.read_files() for pod in job.pods] == [{"last.pt": "30", "best.pt": "20"}] * 2
 
 
+@pytest.mark.parametrize("has_marker", [False, True])
+def test_marker_counts_although_the_lost_pod_has_not_seen_it(tmp_path: Path, has_marker: bool) -> None:
+    job = SavingJob(tmp_path, completion_marker="last/DONE")
+    job.script.write("last/model", "old")
+    job.script.write("last/DONE")
+    job.wait()
+    job.script.write("last/model", "new")
+    (job.script.root / "last/DONE").unlink()
+    job.wait()
+    if has_marker:
+        job.script.write("last/DONE")
+    job.replace_pod(keeps_disk=True)
+    job.start()
+    assert job.pods[0].read_files()["last/model"] == ("new" if has_marker else "old")
+
+
 def test_declared_save_that_lacks_the_part_of_a_pod_is_undone(tmp_path: Path) -> None:
     job = SavingJob(tmp_path, nodes=2, checkpoint_pattern="step-*")
     for step, pods in ((10, job.pods), (20, job.pods[:1])):
