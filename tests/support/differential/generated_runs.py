@@ -17,7 +17,16 @@ from typing import Any
 
 from ciuic_api.names import LABEL_SLOT, SPARE
 from tests.support.differential import actions
-from tests.support.differential.generator import SECOND_RANK, Attempt, Declaration, Habit, Program, Stop, Storage
+from tests.support.differential.generator import (
+    AFTER_SAVE,
+    SECOND_RANK,
+    Attempt,
+    Declaration,
+    Habit,
+    Program,
+    Stop,
+    Storage,
+)
 from tests.support.processes.live_job import LiveJob
 from tools.processes.api_server import ApiServer, get_jobs_path
 from tools.processes.kubelet import Pods
@@ -224,6 +233,8 @@ def list_differences(
 ) -> list[str]:
     """Compare what each pod has found after a stop with what a volume has."""
     has_lost_disk = attempt.stop is Stop.LOST_NODE and program.storage is not Storage.SHARED
+    # Other disks follow the lost one. On a shared volume, the lost agent may have last seen a file of a save open.
+    may_undo_saves = has_lost_disk or (attempt.stop is Stop.LOST_NODE and program.declaration is Declaration.PATTERN)
     differences = []
     for slot, files in enumerate(found):
         for name in sorted({*files, *volume}):
@@ -233,8 +244,10 @@ def list_differences(
                 if content is None:  # A pod may get copies of the other pod's files, which a volume would not have.
                     continue
                 may_be_older = True
-            elif has_lost_disk:  # The pod that is left follows with its saves.
-                may_be_older |= slot == attempt.slot or name.startswith(("step-", "last", "latest", "best", "saving"))
+            elif has_lost_disk and slot == attempt.slot:
+                may_be_older = True
+            elif may_undo_saves:
+                may_be_older |= name in AFTER_SAVE or any(name in save for save in program.saves)
             is_older = may_be_older and history.includes(name, content, volume.get(name))
             if content != volume.get(name) and not is_older:
                 differences.append(f"pod {slot} finds {content!r} in {name}, and a volume has {volume.get(name)!r}")

@@ -7,6 +7,8 @@ from enum import Enum
 
 SECOND_RANK = "-rank1"
 """The names that rank 1 writes contain this, and no others do."""
+AFTER_SAVE = ("latest", "best.pt", "saving.flag")
+"""These files are written with a complete save, and may go back with it."""
 CRASH_CODES = (1, 3, 143, 255, -signal.SIGKILL, -signal.SIGKILL)
 HANDLER_CODES = (0, 1, 143, -signal.SIGTERM)
 PAUSES_SECONDS = (0, 0, 0.1, 1.0)
@@ -77,7 +79,7 @@ class Attempt:
     """The pod that crashes or is removed."""
     exit_code: int | None = None
     unfinished: set[str] = field(default_factory=set)
-    """The files that may go back to an earlier version, because their save is provably unfinished."""
+    """The files that may go back, because their save is provably unfinished or was last seen so."""
 
 
 @dataclass
@@ -170,7 +172,16 @@ class _Generator:
         if stop is Stop.CRASH:
             attempt.exit_code = self._random.choice(CRASH_CODES)
             self._add(f"rank.exit({attempt.exit_code:d})", attempt.slot)
+        if self._may_be_killed_after_close(attempt):
+            attempt.unfinished |= {*self._program.saves[-1], *AFTER_SAVE}
         self._add(f"rank.wait_for_stop({'save_and_exit' if attempt.point is Point.HANDLER else ''})")
+
+    def _may_be_killed_after_close(self, attempt: Attempt) -> bool:
+        """An agent polls, so it cannot tell whether a kill came just before the end of a long write or just after."""
+        program = self._program
+        is_killed = program.pods > 1 or attempt.exit_code is None or attempt.exit_code < 0
+        is_seen_open = self._has(Habit.BACKGROUND) and not self._has(Habit.RENAMES)
+        return is_killed and is_seen_open and program.declaration is Declaration.PATTERN
 
     def _add_training(self, *, is_awaited: bool = False) -> None:
         """Add the steps before a save, and the other files that they write."""
