@@ -75,6 +75,8 @@ class Assignment(msgspec.Struct, frozen=True):
     token: str
     files: dict[str, tuple[int, FileEntry]] | None
     """The files of a shared volume with the slot that stores each, or None if the pod stores what it has offered."""
+    open_elsewhere: frozenset[str] = frozenset()
+    """The files that another pod on the volume is writing, such as its database. This pod must not wait for them."""
 
 
 class WatcherEndpoint(Protocol):
@@ -114,6 +116,7 @@ class Coordinator:
             self._reported_step = restored.saved_step or -1
         self._mirror_at = -math.inf
         self._has_mirrored_end = False
+        """Whether a checkpoint has followed the end of all ranks. A change that it has left out must not cause more."""
         self._failures = 0
 
     def poll(self) -> bool:
@@ -179,7 +182,6 @@ class Coordinator:
     def _find_save(self, views: Sequence[View]) -> CompleteSave | None:
         config = self._config
         is_due = self._clock() >= self._mirror_at or any(view.ending for view in views)
-        # A file that no checkpoint can have, such as the database of another pod, remains a change forever.
         may_mirror = is_due and not self._sees_saves and not self._has_mirrored_end
         declares_saves = self._has_declared or bool(config.checkpoint_pattern)
         save = rules.find_complete_save(views, Settings(declares_saves, bool(config.completion_marker), may_mirror))
@@ -209,7 +211,9 @@ class Coordinator:
         assignments: dict[int, Assignment] = {}
         for members in volumes:
             files = rules.divide_files({slot: offers[slot] for slot in members}) if len(members) > 1 else None
-            assignments |= dict.fromkeys(members, Assignment(proposal.token, files))
+            unfinished = frozenset(name for slot in members for name in offers[slot].unfinished)
+            for slot in members:
+                assignments[slot] = Assignment(proposal.token, files, unfinished - offers[slot].unfinished)
         results = self._ask(lambda slot: self._pods[slot].hold(assignments[slot]))
         if results is None or not all(results):
             logger.info("checkpoint %s is not taken yet, because its files have changed meanwhile", proposal.checkpoint)

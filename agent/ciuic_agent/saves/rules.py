@@ -317,7 +317,8 @@ def divide_files(offers: Mapping[int, Offer]) -> dict[str, tuple[int, FileEntry]
     seen: dict[str, dict[int, FileEntry]] = {}
     for slot, offer in offers.items():
         for name, entry in offer.files.items():
-            if writers.get(name, slot) == slot:
+            # Of a file that is being written, only a pod that has stored the previous version can provide that.
+            if name not in writers or (writers[name] == slot and name in offer.held):
                 seen.setdefault(name, {})[slot] = entry
 
     newest = {}

@@ -380,6 +380,7 @@ class Watcher:
                 return False
             own = {disk.shorten(path): entry for path, entry in candidate.files.items()}
             if assignment.files is not None:
+                self.tracker.dismiss(list(map(disk.expand, assignment.open_elsewhere)))
                 apart = {path: entry for path, entry in candidate.files.items() if disk.is_apart(path)}
                 candidate.files = apart | {disk.expand(name): entry for name, (_, entry) in assignment.files.items()}
                 own = apart | {name: entry for name, (slot, entry) in assignment.files.items() if slot == self.slot}

@@ -325,6 +325,24 @@ def test_database_on_a_shared_volume_does_not_cause_endless_checkpoints(tmp_path
     assert len(job.list_steps()) <= 2
 
 
+@pytest.mark.parametrize("writer", [0, 1])
+def test_database_that_another_pod_has_stored_does_not_block_later_checkpoints(tmp_path: Path, writer: int) -> None:
+    job = SavingJob(tmp_path, nodes=2, is_shared=True)
+    job.step(1)
+    job.script.write("study.db", "closed")
+    job.wait()
+    job.step(2, 9)
+    job.pods[writer].script.write("study.db", "open", keep_open=Access.UPDATE)
+    for step in (3, 4):
+        job.step(step, 9)
+    job.script.write("state.json")
+    job.wait()
+    job.step(5, 9)
+    steps = job.list_steps()
+    job.step(6, 9)
+    assert "state.json" in job.read_stored() and job.list_steps() == steps
+
+
 def test_last_checkpoint_has_a_volatile_file_that_was_open_at_the_last_scan(tmp_path: Path) -> None:
     job = SavingJob(tmp_path)
     for step in range(1, 6):
