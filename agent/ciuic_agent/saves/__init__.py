@@ -7,6 +7,8 @@ the entry point, and a save passes through the other modules in this order:
 2. In slot 0, `coordinator.py` collects the views of all pods, and `rules.py` decides that a save is complete.
 3. Each pod keeps its part in `staging.py` until it is uploaded. `collector.py` takes automatic saves instead.
 
+Updates store the other changes between two saves, and the directories as the last process has left them.
+
 After a restart, `preparation.py` continues:
 
 4. `plan.py` finds each file of the selected checkpoint, and `confinement.py` checks where it may be written.

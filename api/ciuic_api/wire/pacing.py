@@ -1,7 +1,7 @@
 """Decides which reports an agent sends, and which of them make the operator plan.
 
 While a job is plainly healthy, its directives allow the agents to be quiet. A quiet agent still builds a report every
-second, but sends it only if something has changed, or as a keepalive. An agent whose report is not calm sends every
+second, but sends it only if something has changed, or as a keepalive. An agent whose report is not steady sends every
 one. The operator then withdraws the permission for the whole job, and all agents report at once. See
 docs/design/control-loop.md.
 """
@@ -77,7 +77,7 @@ def has_speed_changed(before: Report, after: Report) -> bool:
     return False
 
 
-def is_calm(report: Report, idle_limit_seconds: float) -> bool:
+def is_steady(report: Report, idle_limit_seconds: float) -> bool:
     """Return whether all ranks have been active within the limit, and the report has nothing that a timeout is measured
     from."""
     if report.state is not AgentState.RUNNING or report.terminating or not report.ranks:
@@ -102,7 +102,7 @@ def needs_pass(before: Report, after: Report, idle_limit_seconds: float) -> bool
         return True
     if not idle_limit_seconds:
         return _have_snapshots_changed(before, after)
-    return not after.quiet_seconds and not is_calm(after, idle_limit_seconds)
+    return not after.quiet_seconds and not is_steady(after, idle_limit_seconds)
 
 
 @dataclass
@@ -136,7 +136,7 @@ class ReportFilter:
 
     def _choose_quiet_seconds(self, report: Report) -> float:
         directive = self.directive
-        if directive is None or not is_calm(report, directive.idle_limit_seconds):
+        if directive is None or not is_steady(report, directive.idle_limit_seconds):
             return 0.0
         if directive.slot == 0 or report.metrics is not None:
             return min(math.ceil(directive.quiet_seconds / SUMMARIES_PER_KEEPALIVE), MAX_SUMMARY_SECONDS)

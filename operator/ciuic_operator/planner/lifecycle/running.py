@@ -2,7 +2,7 @@
 
 It also decides whether the job is so plainly healthy that its agents may be quiet, and its next pass can wait for a
 change. Whatever measures a time or compares the reports of several pods must rule that out here, or in
-`pacing.is_calm`.
+`pacing.is_steady`.
 """
 
 from dataclasses import replace
@@ -15,7 +15,6 @@ from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import AgentState
-from ciuic_api.wire.pacing import is_calm
 from ciuic_operator.diagnosis.hang_detection import (
     EARLY_CHECK_SECONDS,
     LAUNCHED_STATES,
@@ -147,7 +146,7 @@ def find_idle_limit(world: World, status: JobStatus) -> float:
     phases = {Phase.STEP, *(duration.phase for duration in status.phase_durations)}
     configured = filter(None, map(world.job.watchdog_config.timeouts.get_seconds, Phase))
     limit_seconds = min(EARLY_CHECK_SECONDS, *configured, *map(world.phase_timeout_seconds, phases)) / 2
-    if not all(is_calm(report, limit_seconds) for report in world.attempt_reports):
+    if not all(is_steady(report, limit_seconds) for report in world.attempt_reports):
         return 0.0
     return limit_seconds
 
