@@ -298,14 +298,18 @@ class Preparer:
         # Scripts find their newest save by the times of its files or its directory.
         for path in sorted(fetched, key=lambda path: self._files[path].entry.version.modified_ns):
             move_file(fetched[path], Path(path))
-        self._restore_directory_times({parent for path in fetched for parent in Path(path).parents})
+        self._restore_directory_times(_list_ancestors({path.rpartition("/")[0] for path in fetched}))
 
     def _restore_directory_times(self, directories: Set[Path]) -> None:
         """Give each directory below a root the time of its newest file."""
-        times_ns: dict[Path, int] = {}
+        newest_ns: dict[str, int] = {}
         for path, file in self._files.items() if directories else ():
-            for parent in directories & set(Path(path).parents):
-                times_ns[parent] = max(times_ns.get(parent, 0), file.entry.version.modified_ns)
+            folder = path.rpartition("/")[0]
+            newest_ns[folder] = max(newest_ns.get(folder, 0), file.entry.version.modified_ns)
+        times_ns: dict[Path, int] = {}
+        for folder, time_ns in newest_ns.items():
+            for parent in directories & _list_ancestors([folder]):
+                times_ns[parent] = max(times_ns.get(parent, 0), time_ns)
         for directory in sorted(times_ns, key=times_ns.__getitem__):
             if times_ns[directory] and self._disk.find_root(str(directory.parent)):
                 with suppress(OSError):
@@ -382,10 +386,15 @@ def remove_empty_directories(top: str) -> None:
             Path(directory).rmdir()
 
 
+def _list_ancestors(folders: Iterable[str]) -> set[Path]:
+    """Return some directories with all that contain them."""
+    return {ancestor for folder in map(Path, folders) for ancestor in (folder, *folder.parents)}
+
+
 def _find_links_above(paths: Mapping[str, Path], disk: Disk) -> set[str]:
     """Return the first link on the way from its root to each path."""
     links = set()
-    for folder in {Path(path).parent for path in paths}:
+    for folder in map(Path, {path.rpartition("/")[0] for path in paths}):
         for ancestor in reversed((folder, *folder.parents)):
             if disk.find_root(str(ancestor)) and ancestor.is_symlink():
                 links.add(str(ancestor))
