@@ -172,7 +172,10 @@ async def test_completed_run_is_kept_and_only_a_named_one_continues(experiment: 
     submit("monday saves")
     await eventually("a stored checkpoint", lambda: job.status().get("checkpoints", {}).get("lastCommitted"))
     data.write_text("monday completes")
-    assert "runStart" not in (await complete())["checkpoints"]
+    status = await complete()
+    results = f"runs/{job.namespace}/{job.name}/results/"
+    assert "runStart" not in status["checkpoints"] and f"s3://{s3.bucket}/{results} " in status["message"]
+    assert (s3.bucket_path / results / "model.txt").read_text() == "monday"
 
     submit("tuesday hangs")  # It is deleted before its first checkpoint, so the next job has nothing to resume.
     await eventually("the script starts", lambda: "started on tuesday" in experiment.pods.log())
@@ -186,7 +189,10 @@ async def test_completed_run_is_kept_and_only_a_named_one_continues(experiment: 
     submit("thursday completes", run=f"{job.namespace}/{job.name}")
     assert (await complete())["checkpoints"]["restored"] == {"step": 5, "attempt": 3}
     assert (download_model(), download_model("--attempt", "1")) == ("wednesday", "monday")
-    listed = json.loads(run_plugin("checkpoints", "list", job.name, "-o", "json"))["checkpoints"]
+    assert (s3.bucket_path / results / "model.txt").read_text() == "wednesday"
+    listing = json.loads(run_plugin("checkpoints", "list", job.name, "-o", "json"))
+    assert listing["results"] == f"s3://{s3.bucket}/{results}"
+    listed = listing["checkpoints"]
     assert [(item["checkpoint"], item["state"]) for item in listed] == [("5.a3", "Available"), ("5.a1", "EarlierRun")]
     log = run_plugin("logs", job.name)
     assert "thursday" in log and "monday" not in log
