@@ -486,15 +486,6 @@ class CheckpointRepository:
             self._store.upload(self._key(name), reader, name.partition("/")[0])
         return self._store.get_uri(self._key(name))
 
-    def name_output(self, attempt: int, name: str) -> str:
-        """Return the name of an output of a custom script for `put_file`.
-
-        `name` is relative to the working directory, or else to the checkpoint directory. It starts with `pod-<n>/` for
-        every pod but the first. An attempt that has failed or was stopped may have outputs too, and they may be
-        incomplete.
-        """
-        return f"outputs/{self._name(f'a{attempt}')}/{name}"
-
     def put_next_batches(self, checkpoint: CheckpointId, slot: int, batches: Sequence[BatchDigest]) -> None:
         self._store.put(self._key("steps", self._name(checkpoint), f"batch-{slot:05d}"), msgspec.json.encode(batches))
 

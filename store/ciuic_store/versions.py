@@ -167,11 +167,12 @@ def merge_parts(version: Version) -> list[VersionFile]:
     volumes: dict[int, dict[str, VersionFile]] = {}
     for slot, location in sorted(version.parts.items()):
         part = location.part
+        bases = _list_bases(part)
         for name, entry in part.files.items():
             path = part.get_path(name)
             files = volumes.setdefault(min(part.slots) if _is_shared(part, path) else slot, {})
             if path not in files or entry.version.modified_ns > files[path].entry.version.modified_ns:
-                files[path] = VersionFile(_shorten(part, path), location, name)
+                files[path] = VersionFile(_shorten(path, bases), location, name)
 
     merged: dict[str, VersionFile] = {}
     differing = []
@@ -203,11 +204,13 @@ def _name_files(files: Mapping[str, VersionFile]) -> list[VersionFile]:
 
 def _relocate_link(file: VersionFile, name: str) -> str:
     """Return a link's target. An absolute one, such as `/out/step-5`, becomes relative if it is in the version."""
-    part = file.location.part
     link = file.entry.version.link
-    if not link.startswith("/") or not (_is_within(link, part.workspace) or _is_within(link, part.root)):
+    if not link.startswith("/"):
         return link
-    return posixpath.relpath(f"/{_shorten(part, link)}", posixpath.dirname(f"/{name}"))
+    bases = _list_bases(file.location.part)
+    if not any(_is_within(link, base) for base in bases):
+        return link
+    return posixpath.relpath(f"/{_shorten(link, bases)}", posixpath.dirname(f"/{name}"))
 
 
 def _summarize_content(file: VersionFile) -> tuple[object, ...]:
@@ -219,8 +222,15 @@ def _is_shared(part: CheckpointPart, path: str) -> bool:
     return len(part.slots) > 1 and not is_in_own_workspace
 
 
-def _shorten(part: CheckpointPart, path: str) -> str:
-    for directory in (part.workspace, part.root):
+def _list_bases(part: CheckpointPart) -> tuple[str, str]:
+    """Return the directories to which names are relative. The stages `/out/sft` and `/out/dpo` have `/out`."""
+    directories = {part.root, *part.signed_directories, *(stage.directory or "" for stage in part.stages)}
+    outside = [path for path in directories if path.startswith("/") and not _is_within(f"{path}/", part.workspace)]
+    return part.workspace, posixpath.commonpath(outside) if outside else ""
+
+
+def _shorten(path: str, bases: Sequence[str]) -> str:
+    for directory in bases:
         if _is_within(path, directory):
             return path.removeprefix(f"{directory}/")
     return path.lstrip("/")

@@ -7,7 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_store.backends.factory import open_store
 from ciuic_store.chunks import ChunkWriter
 from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileEntry, FileVersion, LocalPart, SaveKind, read_version
 from ciuic_store.repository import CheckpointRepository
@@ -54,6 +56,12 @@ def store_checkpoint(run: CheckpointRepository, step: int, *pods: Files, attempt
     for slot, files in enumerate(pods):
         run.put_shard(*store_files(run, files, checkpoint, slot, nodes=len(pods), **fields).build_shard(slot))
     assert not run.commit(checkpoint, [Attempt(attempt=attempt)], len(pods))
+
+
+def list_newest_names(config: StoreConfig) -> set[str]:
+    """Return the names that `download` would give."""
+    run = CheckpointRepository(open_store(config), config.prefix, compatibility_key="")
+    return {file.name for file in merge_parts(open_newest_version(run))}
 
 
 def read_newest_files(run: CheckpointRepository, attempt: int | None = None) -> dict[str, bytes | str]:

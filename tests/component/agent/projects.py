@@ -15,9 +15,10 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import quiesce
 from tests.support.checkpoint_files import write_file
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.processes.agents import JOB_UID, start_directive
+from tests.support.processes.agents import start_directive
 from tests.support.processes.runs import PREFIX
 from tests.support.projects import pack_snapshot, publish_wheel, serve_index
+from tests.support.stored_versions import list_newest_names
 from tools.processes.agent_process import AgentProcess
 from tools.processes.s3_server import S3Server
 
@@ -101,9 +102,8 @@ class Job:
         assert report.preparation is not None and report.preflight is None
         return report.preparation
 
-    def list_outputs(self, attempt: int) -> set[str]:
-        prefix = f"{PREFIX}/outputs/a{attempt}.{JOB_UID}/"
-        return {entry.key.removeprefix(prefix) for entry in S3Store(self.s3.config()).list(prefix)}
+    def list_files(self) -> set[str]:
+        return list_newest_names(self.s3.config())
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.processes.agents import JOB_UID, quiesce_directive
 from tests.support.processes.runs import corrupt_file
 from tests.support.stored_files import describe_part, read_stored_files
+from tests.support.stored_versions import list_newest_names
 from tools.processes.s3_server import S3Server
 from tools.processes.waiting import eventually
 
@@ -74,8 +75,9 @@ async def test_framework_survives_an_interrupted_save_and_a_lost_pod(job: Job, s
     for pod in job.pods.values():
         send_command(pod, "sys.exit()")
     await job.server.wait_for_report(2, "the end", lambda r: r.state is AgentState.EXITED and r.uploads_done)
-    outputs = {name for name in job.s3.objects() if name.startswith("outputs/")}
-    assert outputs == {"outputs/a3/final/model.safetensors", "outputs/a3/latest"}
+    names = list_newest_names(job.s3.config())
+    assert {name for name in names if not name.startswith("checkpoint-")} == {"final/model.safetensors", "latest"}
+    assert {"checkpoint-30/rank_0.bin", "checkpoint-30/rank_1.bin"} <= names
     assert "manifests/30.a3.json" in job.s3.objects()
 
 
@@ -124,7 +126,7 @@ async def test_each_stage_is_checkpointed_resumed_and_uploaded(job: Job) -> None
     )
     send_command(job.pods[0], "sys.exit()")
     await job.server.wait_for_report(2, "the end", lambda r: r.state is AgentState.EXITED and r.uploads_done)
-    assert {"outputs/a2/sft/model.bin", "outputs/a2/dpo/model.bin"} <= set(job.s3.objects())
+    assert {"sft/model.bin", "dpo/model.bin"} <= list_newest_names(job.s3.config())
 
 
 @pytest.mark.time_scale(5)

@@ -73,7 +73,7 @@ async def test_bucket_dataset_is_complete_pinned_and_no_output(job: Job, image: 
     await job.start(first, 1)
     await job.server.wait_for_report(0, "it ends", lambda r: r.state is AgentState.EXITED and r.uploads_done)
     await first.wait_for_log("read one two end")
-    assert job.list_outputs(1) == {"data/index.bin"}
+    assert job.list_files() == {"data/index.bin"}
 
     store.put("corpus/a.txt", b"new")
     for incarnation, key, cause in ((1, "corpus", "a.txt has changed since"), (2, "corp", "does not exist")):
@@ -141,9 +141,15 @@ async def test_restart_restores_the_code_and_success_uploads_only_the_outputs(jo
         0, "it ends", lambda r: r.attempt == 2 and r.state is AgentState.EXITED and r.uploads_done
     )
     assert [rank.exit_code for rank in report.ranks] == [0]
-    assert job.list_outputs(1) == set()
     assert report.checkpoint_use is not None and not report.checkpoint_use.has_no_outputs
-    assert job.list_outputs(2) == {"first.txt", "out/model.bin", "plots/loss.png", "results.csv"}
+    assert job.list_files() == {
+        "first.txt",
+        "link",
+        "out/checkpoint-5/model.bin",
+        "out/model.bin",
+        "plots/loss.png",
+        "results.csv",
+    }
     assert "manifests/5.a2.json" in job.s3.objects()
 
 
@@ -164,7 +170,7 @@ async def test_outputs_are_uploaded_before_the_pod_ends(
     else:
         process.send_signal(signal.SIGTERM)
     await eventually("the agent exits", lambda: process.poll() is not None)
-    assert job.list_outputs(1) == {"pod-1/partial.txt"}
+    assert job.list_files() == {"partial.txt"}
 
 
 def install(image: Image, run: CheckpointRepository, requirements: str, **environ: str) -> set[str]:

@@ -149,7 +149,7 @@ async def test_upload_fails_only_while_it_stands_still_on_a_blocked_volume(
     assert worker.get_state().failing_seconds == 0.0
     blocked = worker.get_state("/output")
     assert (blocked.failing_seconds, blocked.progressing) == (now[0], False) and "/output" in blocked.message
-    run.put_file(run.name_output(1, "part"), bytes(2 * PART_BYTES))
+    run.put_file("logs/part", bytes(2 * PART_BYTES))
     assert worker.get_state("/output").failing_seconds == 0.0, "the store has accepted more parts"
     has_recovered.set()
     await eventually("the upload of slot 0", uploaded(tier))

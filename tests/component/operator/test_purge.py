@@ -127,7 +127,7 @@ def test_job_is_deleted_with_only_its_own_objects(runs: Runs, job: LiveJob, monk
     assert "add --yes to delete job tiny" in runs.delete("tiny") and job.body()
 
     def write_last_file(*_: object) -> None:
-        repository.put_file(repository.name_output(1, "late"), b"written during the pod's grace period")
+        repository.put_file(f"mirror/1.{uid}/0.final.json", b"written during the pod's grace period")
 
     monkeypatch.setattr("ciuic_cli.commands.delete._wait_for_pods", write_last_file)
     assert "others may use: datasets, logs, notes.txt" in runs.delete("tiny", "--yes")

@@ -99,6 +99,12 @@ def test_names_are_short_and_only_differing_files_are_apart(run: CheckpointRepos
     }
 
 
+def test_stages_keep_their_directories(run: CheckpointRepository) -> None:
+    directories = dict.fromkeys(["/out/sft", "/out/dpo"], "")
+    store_update(run, {"/out/sft/model": b"1", "model": b"2"}, root="/out/dpo", signed_directories=directories)
+    assert read_newest_files(run) == {"sft/model": b"1", "dpo/model": b"2"}
+
+
 def test_shared_volume_has_one_file_of_each_name(run: CheckpointRepository) -> None:
     for slot in (0, 1):
         files = {"log": bytes([slot]), "/workspace/own": bytes([slot])}
