@@ -26,12 +26,14 @@ STORIES = tuple(
 """Only these tests of the quick suite may start a server, an agent or a rank."""
 QUICK_COMPONENT_MODULES = (
     "tests/component/agent/test_store_conformance.py",
+    "tests/component/agent/test_uploader.py",
     "tests/component/operator/test_certificates.py",
     "tests/component/train/test_chat_encoding.py",
     "tests/component/train/test_export.py",
     "tests/component/train/test_mfu.py",
     "tests/component/train/test_moe_balance.py",
     "tests/component/train/test_pretrained.py",
+    "tests/component/train/test_storage.py",
     "tests/component/train/test_transformers_config.py",
 )
 """The tests without a mark in these modules start no process, but share fixtures with tests that do."""

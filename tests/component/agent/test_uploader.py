@@ -1,4 +1,4 @@
-"""Tests of the checkpoint uploader against a real S3 server, including outages and agent restarts."""
+"""Tests of the checkpoint uploader against a directory, and against a real S3 server for outages."""
 
 import itertools
 import shutil
@@ -17,6 +17,7 @@ from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_agent.threads import Worker
+from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
 from ciuic_api.wire.messages import RetentionPolicy, StoredCheckpoints
 from ciuic_store.backends.base import (
@@ -27,6 +28,7 @@ from ciuic_store.backends.base import (
     StoreUnreachableError,
     compute_backoff_seconds,
 )
+from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.buffer_tier import BufferTier
@@ -42,10 +44,22 @@ from tests.component.agent.uploaders import (
     start_uploader,
     upload_other_shard,
 )
-from tests.support.processes.agents import attempt_link
-from tests.support.processes.runs import file, save
+from tests.support.processes.agents import JOB_UID, attempt_link
+from tests.support.processes.runs import PREFIX, file, new_run, save
 from tools.processes.s3_server import S3Server
 from tools.processes.waiting import eventually
+
+
+@pytest.fixture
+def run(request: pytest.FixtureRequest, tmp_path: Path) -> CheckpointRepository:
+    """Return a run on the S3 server if the test has one, and otherwise in a directory."""
+    if "s3" in request.fixturenames:
+        request.getfixturevalue("credentials")
+        return new_run(request.getfixturevalue("s3"))
+    directory = tmp_path / "store"
+    directory.mkdir()
+    store = open_store(StoreConfig(bucket="claim", prefix=PREFIX, directory=str(directory)))
+    return CheckpointRepository(store, PREFIX, compatibility_key="contract", job_uid=JOB_UID)
 
 
 def uploaded(tier: BufferTier) -> Callable[[], bool]:
@@ -65,6 +79,7 @@ async def test_peer_uploads_and_commits_the_replica_of_slot_0(run: CheckpointRep
     assert run.list_checkpoints() == [CHECKPOINT]
 
 
+@pytest.mark.suite("slow")
 async def test_upload_retries_back_off(
     s3: S3Server, run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,6 +121,7 @@ def record_commits(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -
     return commits
 
 
+@pytest.mark.suite("slow")
 async def test_outage_does_not_count_toward_the_shard_timeout(
     s3: S3Server,
     run: CheckpointRepository,
@@ -133,6 +149,8 @@ async def test_outage_does_not_count_toward_the_shard_timeout(
     assert worker.get_state().committed == CHECKPOINT, caplog.messages
 
 
+@pytest.mark.suite("slow")
+@pytest.mark.usefixtures("s3")
 async def test_upload_fails_only_while_it_stands_still_on_a_blocked_volume(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,11 +176,7 @@ async def test_upload_fails_only_while_it_stands_still_on_a_blocked_volume(
 
 
 async def test_commit_is_abandoned_after_the_shard_timeout(
-    s3: S3Server,
-    run: CheckpointRepository,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
+    run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(uploader, "SHARD_TIMEOUT_SECONDS", 0.5)
     worker = start_uploader(run, make_filled_tier(tmp_path))
@@ -195,9 +209,7 @@ async def test_slow_uploads_extend_the_shard_timeout(
     assert worker.get_state().committed == CHECKPOINT
 
 
-async def test_restarted_agent_commits_previously_uploaded_shards(
-    s3: S3Server, run: CheckpointRepository, tmp_path: Path
-) -> None:
+async def test_restarted_agent_commits_previously_uploaded_shards(run: CheckpointRepository, tmp_path: Path) -> None:
     tier = make_filled_tier(tmp_path)
     start_uploader(run, tier)
     await eventually("the upload of slot 0", uploaded(tier))
@@ -206,10 +218,10 @@ async def test_restarted_agent_commits_previously_uploaded_shards(
     upload_other_shard(run)
     await eventually("the manifest", restarted.is_done)
     assert restarted.get_state().committed == CHECKPOINT
-    assert "manifests/20.a1.json" in s3.objects()
+    assert run.list_checkpoints() == [CHECKPOINT]
 
 
-async def test_all_complete_checkpoints_are_committed(s3: S3Server, run: CheckpointRepository, tmp_path: Path) -> None:
+async def test_all_complete_checkpoints_are_committed(run: CheckpointRepository, tmp_path: Path) -> None:
     """The newer checkpoint is uploaded first, but the older one may have the best evaluation loss."""
     tier = make_filled_tier(tmp_path)
     newer = CheckpointId(30, 1)
@@ -217,9 +229,10 @@ async def test_all_complete_checkpoints_are_committed(s3: S3Server, run: Checkpo
     for checkpoint in (CHECKPOINT, newer):
         upload_other_shard(run, checkpoint)
     await eventually("both manifests", start_uploader(run, tier).is_done)
-    assert {"manifests/20.a1.json", "manifests/30.a1.json"} <= {*s3.objects()}
+    assert set(run.list_checkpoints()) == {CHECKPOINT, newer}
 
 
+@pytest.mark.suite("slow")
 async def test_corrupt_shard_record_does_not_block_other_commits(
     s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
@@ -233,6 +246,7 @@ async def test_corrupt_shard_record_does_not_block_other_commits(
     assert [key for key in s3.objects() if key.startswith("manifests/")] == ["manifests/30.a1.json"]
 
 
+@pytest.mark.suite("slow")
 async def test_uploads_older_than_the_restored_checkpoint_are_canceled(
     s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
@@ -253,7 +267,7 @@ async def test_uploads_older_than_the_restored_checkpoint_are_canceled(
     ("confirmed_seconds_ago", "is_owner", "stays"), [(0.0, True, False), (4000.0, True, True), (0.0, False, True)]
 )
 async def test_only_a_confirmed_attempt_that_owns_the_run_deletes(
-    confirmed_seconds_ago: float, is_owner: bool, stays: bool, s3: S3Server, run: CheckpointRepository, tmp_path: Path
+    confirmed_seconds_ago: float, is_owner: bool, stays: bool, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     """An attempt without a recent directive may have been superseded, and another job may have taken over the run."""
     tier = make_filled_tier(tmp_path)
@@ -268,9 +282,11 @@ async def test_only_a_confirmed_attempt_that_owns_the_run_deletes(
         upload_other_shard(run, CheckpointId(step, 1))
         worker.wake()
         await eventually("the next commit", worker.is_done)
-    assert ("manifests/20.a1.json" in s3.objects()) == stays
+    assert (CHECKPOINT in run.list_checkpoints()) == stays
 
 
+@pytest.mark.suite("slow")
+@pytest.mark.usefixtures("s3")
 async def test_a_full_store_is_freed_as_far_as_retention_allows(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -303,6 +319,8 @@ async def test_a_lower_limit_applies_without_another_commit(run: CheckpointRepos
     await eventually("the deletion", lambda: set(run.list_checkpoints()) == {newer, CHECKPOINT})
 
 
+@pytest.mark.suite("slow")
+@pytest.mark.usefixtures("s3")
 async def test_uploads_have_priority_over_deletions(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -331,6 +349,7 @@ async def test_uploads_have_priority_over_deletions(
     assert [line.split()[0] for line in caplog.messages[:3]] == ["checkpoint", "deleted", "checkpoint"], caplog.messages
 
 
+@pytest.mark.suite("slow")
 async def test_the_memory_of_an_upload_does_not_grow_with_the_shard(
     s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:

@@ -84,6 +84,7 @@ def wait_for_output(capsys: pytest.CaptureFixture[str], text: str) -> str:
 # --- Outages, credentials and errors ---
 
 
+@pytest.mark.suite("slow")
 def test_prefetched_shards_outlast_an_outage_and_others_are_awaited(
     s3: S3Server, source: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -100,6 +101,7 @@ def test_prefetched_shards_outlast_an_outage_and_others_are_awaited(
         assert tokens.result().tobytes() == CONTENTS[3]
 
 
+@pytest.mark.suite("slow")
 def test_wait_for_a_frozen_store_is_visible_in_the_reported_frames(s3: S3Server, source: Path) -> None:
     reader = Thread(target=open_tokens(s3).read_optional, args=("0",))
     s3.signal(signal.SIGSTOP)
@@ -114,6 +116,7 @@ def test_wait_for_a_frozen_store_is_visible_in_the_reported_frames(s3: S3Server,
     reader.join()
 
 
+@pytest.mark.suite("slow")
 def test_rank_waits_for_rotated_keys(
     s3: S3Server, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -135,6 +138,7 @@ def test_rank_waits_for_rotated_keys(
         assert content.result() == CONTENTS[0]
 
 
+@pytest.mark.suite("slow")
 def test_keys_are_masked_in_warnings_and_errors(s3: S3Server, source: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = open_tokens(s3)
     folder.list_files()
@@ -151,6 +155,7 @@ def test_keys_are_masked_in_warnings_and_errors(s3: S3Server, source: Path, caps
 
 
 @pytest.mark.parametrize(("code", "status"), [("NoSuchKey", 404), ("AccessDenied", 403)])
+@pytest.mark.suite("slow")
 def test_missing_optional_file_is_empty(s3: S3Server, code: str, status: int) -> None:
     """S3 returns 403 for a missing object if the credentials may not list the bucket."""
     folder = open_tokens(s3)
@@ -159,6 +164,7 @@ def test_missing_optional_file_is_empty(s3: S3Server, code: str, status: int) ->
         assert folder.read_optional("manifest.json") == b""
 
 
+@pytest.mark.suite("slow")
 def test_damaged_inputs_are_errors(s3: S3Server, source: Path, tmp_path: Path) -> None:
     files = RemoteFiles(open_tokens(s3), MANIFEST, ShardCache(tmp_path / "disk"))
     (source / "1").write_bytes(b"y" * SIZE_BYTES)
@@ -290,6 +296,7 @@ def download_forever(directory: Path) -> None:
     ShardCache(directory).open(Bucket().make_shard(0, download))
 
 
+@pytest.mark.suite("slow")
 def test_killed_rank_does_not_block_later_downloads(tmp_path: Path) -> None:
     bucket = Bucket()
     disk = ShardCache(tmp_path)
@@ -310,6 +317,7 @@ def read_as_other_user(directory: Path) -> None:
         ShardCache(directory).open(Bucket().shards[1])
 
 
+@pytest.mark.suite("slow")
 def test_a_cache_of_another_user_is_read() -> None:
     require(Need.OTHER_USER)
     with TemporaryDirectory() as name:
@@ -322,6 +330,7 @@ def test_a_cache_of_another_user_is_read() -> None:
         assert reader.exitcode == 0
 
 
+@pytest.mark.suite("slow")
 def test_cache_recovers_when_the_disk_fills_during_a_download(tmp_path: Path) -> None:
     bucket = Bucket()
     with small_volume(tmp_path / "disk", 2 * SIZE_BYTES - 4096) as directory:

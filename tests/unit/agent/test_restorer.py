@@ -96,3 +96,18 @@ async def test_read_only_directory_is_reported_with_a_remedy() -> None:
         await eventually("the restore fails", lambda: restore.pod_failure is not None)
     assert restore.pod_failure is not None
     assert "cannot write to /output: Read-only file system; mount a writable volume" in restore.pod_failure.message
+
+
+@pytest.mark.parametrize(
+    "outcome", [None, DamagedCheckpointError("damaged"), StoreUnreachableError("outage"), MemoryTierFull()], ids=repr
+)
+async def test_restore_for_an_earlier_attempt_leaves_no_result(outcome: Exception | None) -> None:
+    """Otherwise the next attempt could start from a checkpoint that was not selected for it."""
+    has_ended = threading.Event()
+    with ThreadPoolExecutor(1) as threads:
+        restore = Restorer(threads, has_ended.set)
+        restore.start(CheckpointId(10, 1), lambda: outcome, lambda: False)
+        restore.reset()
+        await eventually("the restore ends", has_ended.is_set)
+    assert (restore.restored, restore.checkpoint_failure, restore.pod_failure) == (None, None, None)
+    assert restore.get_delay(time.monotonic()) is None

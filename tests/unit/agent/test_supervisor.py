@@ -115,3 +115,14 @@ def test_a_stop_waits_for_a_requested_save_and_then_gives_the_whole_grace_period
         local, (effect,) = supervisor.step(local, directive, Facts(ranks_alive=1, stop_save=stop_save), now)
         effects.append(effect)
     assert effects == [RequestSave()] * signal_seconds + [Terminate()] * 31 + [Kill()]
+
+
+def test_a_stop_of_an_earlier_attempt_does_not_shorten_the_next_one() -> None:
+    """Otherwise a job that was suspended once would be killed at its next stop, without a save."""
+    stopped = SupervisorState(attempt=1, state=AgentState.STOPPING, started_attempt=1, signaled_at=0.0)
+    adopted, _ = supervisor.step(stopped, NEXT, Facts(), 1.0)
+    running = replace(adopted, state=AgentState.RUNNING, started_attempt=2)
+    stop = Directive(attempt=2, run=False, slot=0, stop=True, save_seconds=100)
+    stopping, effects = supervisor.step(running, stop, Facts(ranks_alive=1, stop_save=StopSave.POSSIBLE), 1000.0)
+    assert effects == (RequestSave(),)
+    assert supervisor.step(stopping, stop, Facts(ranks_alive=1, stop_save=StopSave.SAVED), 1001.0)[1] == (Terminate(),)

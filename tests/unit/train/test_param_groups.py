@@ -1,19 +1,16 @@
 """Tests weight decay and warm-up per parameter group."""
 
-from multiprocessing.context import ForkServerContext
 from types import SimpleNamespace
 from typing import Any
 
+import torch
+
 from ciuic_api.training.spec import Training
-from tests.support.processes.ranks import call
+from ciuic_trainer.optim.param_groups import assign_layers, build_parameter_groups, set_learning_rates
 
 
 def collect_weight_decays() -> dict[str, float]:
     """Return the weight decay of each parameter of a linear layer and a norm."""
-    import torch
-
-    from ciuic_trainer.optim.param_groups import build_parameter_groups
-
     model = torch.nn.ModuleDict({"linear": torch.nn.Linear(4, 4), "norm": torch.nn.LayerNorm(4)})
     for parameter in model.parameters():
         parameter.ds_shape = parameter.shape  # type: ignore[attr-defined]
@@ -22,8 +19,8 @@ def collect_weight_decays() -> dict[str, float]:
     return {names[id(parameter)]: group["weight_decay"] for group in groups for parameter in group["params"]}
 
 
-def test_matrices_decay_and_vectors_do_not(context: ForkServerContext) -> None:
-    assert call(context, collect_weight_decays) == {
+def test_matrices_decay_and_vectors_do_not() -> None:
+    assert collect_weight_decays() == {
         "linear.weight": 0.25,
         "linear.bias": 0.0,
         "norm.weight": 0.0,
@@ -33,10 +30,6 @@ def test_matrices_decay_and_vectors_do_not(context: ForkServerContext) -> None:
 
 def collect_warmup_steps() -> dict[str, float]:
     """Return the warm-up steps of each parameter of a three-layer model."""
-    import torch
-
-    from ciuic_trainer.optim.param_groups import build_parameter_groups, set_learning_rates
-
     names = ("embedding.weight", "layers.0.norm", "layers.1.norm", "layers.2.norm", "head.weight")
     model = torch.nn.Module()
     for name in names:
@@ -61,14 +54,12 @@ def collect_warmup_steps() -> dict[str, float]:
     }
 
 
-def test_later_layers_warm_up_longer(context: ForkServerContext) -> None:
+def test_later_layers_warm_up_longer() -> None:
     norms = {f"layers.{number}.norm": 10.0 * (number + 1) for number in range(3)}
-    assert call(context, collect_warmup_steps) == {"embedding.weight": 10.0, **norms, "head.weight": 30.0}
+    assert collect_warmup_steps() == {"embedding.weight": 10.0, **norms, "head.weight": 30.0}
 
 
 def test_layers_are_assigned_regardless_of_naming() -> None:
-    from ciuic_trainer.optim.param_groups import assign_layers
-
     paths = [
         "transformer.wte.weight",
         "transformer.h.0.ln_1.bias",
