@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -93,12 +94,27 @@ def ensure_conda_environment(name: str, requirements: str, *, with_project: bool
     return prefix
 
 
+def redirect_home_files(layout: Layout) -> None:
+    """Make the programs that this process starts write to the cache directory instead of the user's home.
+
+    HOME stays as it is, because the settings for mirrors, proxies and certificates are there.
+    """
+    kubectl_cache = layout.cache / "kubectl"
+    shutil.rmtree(kubectl_cache, ignore_errors=True)  # It gains a directory for the port of each API server.
+    os.environ |= {
+        "KUBECACHEDIR": str(kubectl_cache),
+        "MPLCONFIGDIR": str(layout.cache / "matplotlib"),
+        "RUSTUP_HOME": str(layout.cache / "rustup"),  # pip runs `rustc --version`.
+    }
+
+
 def ensure_cpu_environment(requirements: str) -> Path:
     """Install all that `make demo` or `make test` needs, without a compiler, and return the Python environment.
 
     Both commands link their PyTorch to one copy. `requirements` names the lock file with the other packages.
     """
     layout = Layout.from_environment()
+    redirect_home_files(layout)
 
     def download_servers() -> None:
         binaries.install_api_server(layout)
@@ -120,13 +136,27 @@ def run_module_in(prefix: Path, module: str, *arguments: str) -> NoReturn:
     os.execve(prefix / "bin/python", [str(prefix / "bin/python"), "-m", module, *arguments], environ)
 
 
+def link_home_settings(home: Path, copy: Path) -> None:
+    """Link the entries of a home directory into `copy`, except those that micromamba writes.
+
+    It has no option against registering an environment in the home, where it also reads its settings and credentials.
+    """
+    for directory in (".", ".conda", ".mamba"):
+        (copy / directory).mkdir(exist_ok=True)
+        with suppress(OSError):  # After `su`, the home may be that of another user.
+            for entry in (home / directory).iterdir():
+                if entry.name not in (".cache", ".conda", ".mamba", "environments.txt", "pkgs"):
+                    (copy / directory / entry.name).symlink_to(entry)
+
+
 def _install_conda_packages(layout: Layout, lock: Path, prefix: Path) -> None:
     micromamba = binaries.install(layout, MICROMAMBA) / "micromamba"
     channel = conda_forge.find_channel_url(layout)
-    with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:
+    with tempfile.NamedTemporaryFile("w", suffix=".txt") as file, tempfile.TemporaryDirectory() as home:
+        link_home_settings(Path.home(), Path(home))
         print("@EXPLICIT", *(f"{channel}/{line}" for line in lock.read_text().split()), sep="\n", file=file, flush=True)
         command = [str(micromamba), "create", "--yes", "--quiet", "--no-pyc", f"--prefix={prefix}", "--file", file.name]
-        environ = os.environ | {"MAMBA_ROOT_PREFIX": str(layout.cache / "mamba")}
+        environ = os.environ | {"MAMBA_ROOT_PREFIX": str(layout.cache / "mamba"), "HOME": home}
         if subprocess.run(command, env=environ, timeout=INSTALL_TIMEOUT_SECONDS).returncode != 0:
             raise Failure(
                 f"Cannot install {lock}. Check the network, or set {conda_forge.CHANNEL_VARIABLE} to a mirror's URL."

@@ -83,6 +83,7 @@ class AgentProcess:
         environment = {
             "PATH": os.environ["PATH"],
             "HOME": str(self.directory),
+            "TMPDIR": self._scratch.name,  # Killed ranks cannot remove their temporary files.
             "AWS_EC2_METADATA_DISABLED": "true",
             agent_config.ENV: agent_config.encode(self.config),
             "CIUIC_MEMORY_PATH": str(self.memory),
@@ -129,13 +130,15 @@ class AgentProcess:
         if self.process is None:
             return
         self.process.send_signal(signal.SIGSTOP)  # The agent must not observe its ranks exiting.
-        for pid in self.children():
+        children = self.children()
+        for pid in children:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self.process.kill()
         self.process.wait()
         self.process = None
         remove_unused_files([path for pattern in LIBRARY_SEGMENTS for path in HOST_SHM.glob(pattern)], STARTED_AT)
+        remove_openmp_files(children)
         if self._scratch is not None:
             self._scratch.cleanup()
 
@@ -148,6 +151,16 @@ class AgentProcess:
 
     def list_snapshots(self, rank: int) -> list[SnapshotHeader]:
         return self.tier(rank).list_snapshots()
+
+
+def remove_openmp_files(killed_pids: list[int]) -> None:
+    """Remove the files that OpenMP has created for dead processes. Their names have the PID and the user ID."""
+    for path in HOST_SHM.glob(f"__KMP_REGISTERED_LIB_*_{os.getuid()}"):
+        pid = int(path.name.split("_")[-2])
+        is_dead = pid in killed_pids or not Path(f"/proc/{pid}").exists()
+        with suppress(OSError):
+            if is_dead and path.stat().st_ctime >= STARTED_AT:
+                path.unlink()
 
 
 def is_parent(pid: int) -> bool:

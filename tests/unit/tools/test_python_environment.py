@@ -50,3 +50,14 @@ def test_a_failed_installation_runs_again(installed: list[str], monkeypatch: pyt
         python_environment.ensure_development_environment(needs_torch=True)
     python_environment.ensure_development_environment(needs_torch=False)
     assert installed == ["check.txt", "check.txt"]
+
+
+def test_micromamba_reads_the_settings_of_the_home_but_cannot_write_there(tmp_path: Path) -> None:
+    home = tmp_path / "home"
+    settings = (".condarc", ".netrc", ".config/conda/condarc", ".conda/condarc", ".mamba/auth/authentication.json")
+    written = (".conda/environments.txt", ".mamba/pkgs/urls.txt")
+    for name in (*settings, *written):
+        (home / name).parent.mkdir(parents=True, exist_ok=True)
+        (home / name).touch()
+    python_environment.link_home_settings(home, tmp_path / "copy")
+    assert tuple(name for name in (*settings, *written) if (tmp_path / "copy" / name).exists()) == settings
