@@ -130,7 +130,8 @@ def set_up(name: str) -> Path:
 def prepare(checks: Sequence[Sequence[str]], *steps: Callable[[], bool]) -> None:
     """Run static checks during the steps, such as the start of the local cluster. Exit if any of them fails."""
     if checks:
-        print(f"Checking with {', '.join(dict.fromkeys(command[0] for command in checks))}", flush=True)
+        programs = ", ".join(dict.fromkeys(command[0] for command in checks))
+        print(f"Checking with {programs}. The first run takes a minute or two and prints only errors.", flush=True)
     with ThreadPoolExecutor(CORES) as threads:
         futures = [threads.submit(run_quietly, command) for command in checks]
         results = [step() for step in steps]
