@@ -183,21 +183,25 @@ def watch_job(cluster: Cluster, plugin: Path) -> None:
 
 
 def print_result(status: dict[str, Any]) -> None:
-    """Print how the job ended. Raise Failure if it did not complete."""
+    """Print how the job ended, from a status with `failureHistory`. Raise Failure if it did not complete."""
     if status.get("state") != "Complete":
         raise Failure(f"The job ended in state {status.get('state')}: {status.get('message')}")
-    failure = status.get("recentFailures", [{}])[-1]
+    failure = (status.get("failureHistory") or [{}])[-1]
     print_heading("Summary")
     print(f"  The job trained to step {status['progress']['step']} of {status['progress']['totalSteps']}.")
     print(f"  Training loss: {status['progress']['loss']}. Evaluation loss: {status['progress']['evalLoss']}.")
     print(f"  Failure: {failure.get('cause', 'none')}")
+    if restored := failure.get("restored"):
+        print(f"  Training resumed from the checkpoint of step {restored['step']}.")
     if (seconds := failure.get("recoveredSeconds")) is not None:
-        print(f"  Attempt {status['attempt']} resumed from a checkpoint after {seconds} s.")
+        print(f"  The recovery took {seconds or 'less than 1'} s.")
 
 
-def print_summary(cluster: Cluster) -> None:
+def print_summary(cluster: Cluster, plugin: Path) -> None:
     """Print the result and commands to try next. Raise Failure if the job did not complete."""
-    print_result(get_job_status(cluster))
+    options = ("-n", NAMESPACE, f"--context={cluster.context}", "--history", "-o", "json")
+    history = json.loads(run(str(plugin), "status", JOB, *options, quiet=True))
+    print_result(get_job_status(cluster) | history)
     print_heading("Next steps")
     print("  # Run this first, so that kubectl finds the cluster and the plugin:")
     for command in cluster.list_shell_commands():
@@ -258,7 +262,7 @@ def run_demo(cluster: Cluster) -> None:
     submit_job(cluster)
     print_heading(f"Watching the job. Killing rank 1 after step {KILL_AT_STEP} to show recovery")
     watch_job(cluster, plugin)
-    print_summary(cluster)
+    print_summary(cluster, plugin)
     offer_dashboard(cluster, plugin)
 
 

@@ -17,6 +17,7 @@ import yaml
 
 from ciuic.ipc.progress import ProgressReader
 from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
+from ciuic_api.stored_status import unpack_status
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tools import demo
 from tools.localcluster.layout import S3_BUCKET
@@ -102,7 +103,7 @@ def run_demo(directory: Path) -> None:
         stack.callback(pods.stop)
         try:
             asyncio.run(watch_job(job, pods))
-            demo.print_result(job.body().get("status", {}))
+            demo.print_result(unpack_status(job.body().get("status", {})))
         except Failure as failure:
             raise Failure(f"{failure}\nThe logs of the pods end with:\n{pods.log()}") from None
     demo.print_heading("What this demo left out")

@@ -16,7 +16,13 @@ from ciuic_api.stored_status import unpack_status
 from ciuic_cli.common.console import out, print_hint, print_line
 from ciuic_cli.common.output import OutputFormat, omit_managed_fields, print_data
 from ciuic_cli.views.history import render_history
-from ciuic_cli.views.status import format_failure_line, format_job_line, render_job, render_job_list
+from ciuic_cli.views.status import (
+    format_failure_line,
+    format_job_line,
+    format_restore_line,
+    render_job,
+    render_job_list,
+)
 from deepseekjob import Job
 from deepseekjob.cluster.idle_time import find_unusual_idle_seconds
 from deepseekjob.cluster.job_summary import JobSummary, get_annotations, summarize_job
@@ -133,10 +139,36 @@ def _list_new_failures(job: JobSummary, previous: JobSummary | None) -> list[Fai
     return [failure for failure in job.failure_history if (failure.attempt, failure.at) not in known]
 
 
+def _list_new_restores(job: JobSummary, previous: JobSummary | None) -> list[Failure]:
+    """Return the failures after which a checkpoint was restored since the previous poll."""
+    if previous is None:
+        return []
+    known = {(failure.attempt, failure.at) for failure in previous.failure_history if failure.restored}
+    return [
+        failure for failure in job.failure_history if failure.restored and (failure.attempt, failure.at) not in known
+    ]
+
+
+def _list_recovery_lines(
+    job: JobSummary, previous: JobSummary | None, now: datetime, status_line: str = ""
+) -> list[str]:
+    """Format the new failures and restores in their order, except a failure that `status_line` announces."""
+    new_failures = _list_new_failures(job, previous)
+    new_restores = _list_new_restores(job, previous)
+    lines = []
+    for failure in job.failure_history:
+        is_announced = failure is job.last_failure and failure.reason == job.reason and failure.cause in status_line
+        if failure in new_failures and not (status_line and is_announced):
+            lines.append(format_failure_line(job, failure, now))
+        if failure in new_restores:
+            lines.append(format_restore_line(failure, now))
+    return lines
+
+
 def _watch_live(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
     """Redraw the job's status until it finishes, and return its final summary. API server outages are retried.
 
-    Each failure is printed above the status, where it stays.
+    Each failure and restore is printed above the status, where it stays.
     """
     operator = OperatorMonitor(cluster)
 
@@ -148,8 +180,8 @@ def _watch_live(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
         return Group(Text(f"warning: {warning}", style="yellow"), view)
 
     def print_failures(job: JobSummary, previous: JobSummary | None) -> None:
-        for failure in _list_new_failures(job, previous):
-            out.print(Text(format_failure_line(job, failure, datetime.now().astimezone()), "yellow"), soft_wrap=True)
+        for line in _list_recovery_lines(job, previous, datetime.now().astimezone()):
+            out.print(Text(line, "yellow"), soft_wrap=True)
 
     print_failures(job, None)
     first = render(job, cropped=True)
@@ -179,10 +211,8 @@ def _watch_lines(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
         now = datetime.now().astimezone()
         line = format_job_line(job)
         has_changed = previous is None or line != format_job_line(previous)
-        for failure in _list_new_failures(job, previous):
-            is_in_line = failure is job.last_failure and failure.reason == job.reason and failure.cause in line
-            if not (has_changed and is_in_line):
-                print_line(format_failure_line(job, failure, now))
+        for recovery_line in _list_recovery_lines(job, previous, now, line if has_changed else ""):
+            print_line(recovery_line)
         if has_changed:
             print_line(f"{now:%H:%M:%S}  {line}")
         previous = job

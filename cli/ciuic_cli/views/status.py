@@ -154,6 +154,13 @@ def format_failure_line(job: JobSummary, failure: Failure, now: datetime) -> str
     return "  ".join([*parts, f"({failure.cause})"])
 
 
+def format_restore_line(failure: Failure, now: datetime) -> str:
+    """Format the checkpoint that was restored after a recorded failure like a status line."""
+    assert failure.restored is not None
+    message = f"Restored checkpoint {failure.restored.step} ({str(failure.tier).lower()})."
+    return f"{now:%H:%M:%S}  {State.RESTARTING:<10}  {Reason.RESTORING}  attempt {failure.attempt + 1}  ({message})"
+
+
 def _render_headline(job: JobSummary, now: datetime) -> Text:
     text = Text.assemble((job.name, "bold"), "  ", _render_state(job.state), "  ", (job.reason, "cyan"))
     start = job.started if job.is_finished else job.state_since

@@ -113,18 +113,22 @@ def test_watch_exits_when_the_job_finishes(
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_watch_prints_each_failure_once_however_short(monkeypatch: pytest.MonkeyPatch, is_terminal: bool) -> None:
+def test_watch_prints_each_failure_and_restore_once(monkeypatch: pytest.MonkeyPatch, is_terminal: bool) -> None:
     """The first failure precedes the watch, the next two fall between two polls, and a poll sees the fourth."""
     failures = [
         {"attempt": number, "reason": "RankKilled", "cause": f"Cause {number}.", "at": "2026-11-30T12:00:00Z"}
         for number in range(1, 5)
     ]
+    restored = [
+        failure | {"restored": {"step": 10 * number, "attempt": 1}, "tier": "Memory"}
+        for number, failure in enumerate(failures, 1)
+    ]
     announced = {"state": "Restarting", "reason": "RankKilled", "message": "Cause 4. Restart 4 of 6."}
     polls = [
         responses("running", attempt=2, failureHistory=failures[:1]),
-        responses("running", attempt=4, failureHistory=failures[:3]),
-        responses("running", attempt=5, failureHistory=failures, **announced),
-        responses("running", attempt=5, failureHistory=failures, state="Complete"),
+        responses("running", attempt=4, failureHistory=restored[:3]),
+        responses("running", attempt=5, failureHistory=[*restored[:3], failures[3]], **announced),
+        responses("running", attempt=5, failureHistory=restored, state="Complete"),
     ]
     api = FakeApi({})
     original = api.call_api
@@ -139,6 +143,8 @@ def test_watch_prints_each_failure_once_however_short(monkeypatch: pytest.Monkey
     result = run(monkeypatch, api, "status", "tiny", "--watch")
     assert result.exit_code == 0
     assert re.findall(r"Restarting  RankKilled .*\(Cause (\d)\.", result.stdout) == ["1", "2", "3", "4"]
+    events = re.findall(r"(?:\(Cause|Restarting  Restoring  attempt \d  \(Restored checkpoint) (\d+)", result.stdout)
+    assert events == ["1", "10", "2", "20", "3", "30", "4", "40"]
 
 
 @pytest.mark.parametrize(

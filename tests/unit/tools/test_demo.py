@@ -31,6 +31,7 @@ case "$name $*" in
   *"get deployments"*) echo "$OPERATORS" ;;
   *"get dsj"*)
     echo '{"status": {"state": "Complete", "progress": {"step": 1, "totalSteps": 1, "loss": 1, "evalLoss": 1}}}' ;;
+  plugin*--history*) echo '{"failureHistory": [{"restored": {"step": 40}, "recoveredSeconds": 0}]}' ;;
   *tiny.yaml) echo '{"apiVersion": "v1", "spec": {"checkpoint": {"path": "", "secretName": "", "s3": {}}}}' ;;
   *"create -f -"*) echo pod/loader ;;
   helm*--pending*) echo [] ;;
@@ -181,11 +182,12 @@ def test_demo_down_removes_only_the_demo_from_a_named_cluster(
     assert ("uninstall deepseekjob" in programs.log) == bool(demo_release)
 
 
-def test_next_steps_switch_to_the_context_and_the_namespace(
+def test_summary_names_the_restored_step_and_switches_to_the_context(
     programs: Programs, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    demo.print_summary(NamedCluster("mine"))
+    demo.print_summary(NamedCluster("mine"), programs.directory / "plugin")
     output = capsys.readouterr().out
+    assert "resumed from the checkpoint of step 40.\n  The recovery took less than 1 s." in output
     assert output.index("use-context mine") < output.index("set-context --current --namespace deepseekjob-demo")
 
 
