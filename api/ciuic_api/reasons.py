@@ -984,7 +984,8 @@ class Reason(enum.StrEnum):
             "脚本的输出文件未写入存储，或脚本没有写出任何文件。",
         ),
         effect=Text(
-            "Files on a pod's own disk are lost when the pod ends.", "Pod 本地磁盘上的文件会在 Pod 结束时丢失。"
+            "Files on a pod's own disk are lost when the pod ends. A job whose results cannot be stored fails.",
+            "Pod 本地磁盘上的文件会在 Pod 结束时丢失。结果无法写入存储的任务会失败。",
         ),
         remedy=Text(
             "Check the store and the pod's log. Copy the files if they are on a volume.",

@@ -443,6 +443,10 @@ class Success(Schema):
     """How the ranks have ended."""
     uploaded_slots: Annotated[tuple[int, ...], Truncated(MAX_UPLOADED_SLOTS)] = ()
     """The pods that have nothing left to upload, so that their loss does no harm."""
+    missing_outputs: Annotated[str | None, Truncated(MESSAGE_MAX)] = None
+    """Names the files that one of these pods could not store. The job then fails."""
+    missing_slot: int | None = None
+    """That pod."""
     uploaded_at: str | None = None
     """When all results were in the store, in RFC 3339 format. The first pod then records there that the run has
     completed."""

@@ -176,6 +176,8 @@ def complete_job(world: World) -> Plan | None:
     if success.uploaded_at is None:
         if len(success.uploaded_slots) < world.job.nodes:
             return _wait_for_store(world, success, "All ranks exited successfully. Uploading the final checkpoint.")
+        if success.missing_outputs is not None:
+            return fail_job(world, world.job.status, Reason.OUTPUTS_NOT_SAVED, _describe_missing_outputs(success))
         if (fault := _check_final_checkpoint(world)) is not None:
             return restart_or_fail(world, update_status(world.job.status, success=None), fault)
         success = success.model_copy(update={"uploaded_at": timestamp(world.now)})
@@ -257,6 +259,16 @@ def _wait_for_store(world: World, success: Success, message: str) -> Plan:
     is_new = success != world.job.status.success
     return make_wait_plan(
         world, WaitKind.RESULTS, Reason.TRAINING, message, status=status, state=State.RUNNING, urgent=is_new
+    )
+
+
+def _describe_missing_outputs(success: Success) -> Notice:
+    """Explain why a job fails although its ranks have succeeded. Another attempt would write the same files."""
+    return Notice(
+        join_sentences("The command succeeded, but its results are incomplete.", success.missing_outputs or ""),
+        success.missing_slot,
+        remedy="Add the files that you do not need to checkpoint.exclude, make the others readable and give them UTF-8"
+        " names, or write to a persistent volume. Then run the job again.",
     )
 
 

@@ -5,6 +5,7 @@ suspension, an eviction or an edit then waits for the uploads. The record is rem
 files are in the store, and the usual rules then run the job again. See docs/design/recovery.md.
 """
 
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import AgentState, Publication, Report
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, find_lost_pods, is_silent
@@ -32,7 +33,7 @@ def _has_succeeded(world: World, report: Report) -> bool:
 
 
 def track_uploads(world: World) -> JobStatus:
-    """Record which pods have finished their uploads, or remove the success if one of them never will."""
+    """Record which pods have finished their uploads and what they lack, or remove the success if one never will."""
     status = world.job.status
     success = world.job.status.success
     if success is None or success.uploaded_at is not None:
@@ -47,8 +48,13 @@ def track_uploads(world: World) -> JobStatus:
             lost.add(slot)  # The container has restarted.
         elif agent.report.uploads_done:
             uploaded.add(slot)
+            messages = agent.report.list_agent_warnings(Reason.OUTPUTS_NOT_SAVED)
+            if messages and success.missing_outputs is None:
+                success = success.model_copy(update={"missing_outputs": messages[0], "missing_slot": slot})
         else:
             uploaded.discard(slot)
+            if success.missing_slot == slot:
+                success = success.model_copy(update={"missing_outputs": None, "missing_slot": None})
     if world.job.has_store and lost - uploaded:
         return update_status(status, success=None)
     return update_status(status, success=success.model_copy(update={"uploaded_slots": tuple(sorted(uploaded | lost))}))

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
-from ciuic_api.wire.messages import Publication, Report, UploadState
+from ciuic_api.wire.messages import CheckpointUse, PodWarning, Publication, Report, UploadState
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.planner.lifecycle.completion import PUBLICATION_LIMIT_SECONDS, RECORD_TIMEOUT_SECONDS
@@ -78,6 +79,27 @@ def test_loss_of_a_pod_matters_only_before_its_upload_has_ended() -> None:
     assert plan(uploading, RECORDED).status.state is State.COMPLETE
     restarted = plan(uploading, PEER).status
     assert (restarted.attempt, restarted.success) == (2, None)
+
+
+def test_job_fails_without_a_restart_if_a_finished_upload_lacks_files() -> None:
+    warnings = (PodWarning(reason=Reason.OUTPUTS_NOT_SAVED, message="Not in the store: final.pt.", is_from_agent=True),)
+    waiting = plan(status(), UPLOADING, exited_report(1, 0, warnings=warnings)).status
+    assert plan(waiting, RECORDED, PEER).status.state is State.COMPLETE, "the files were only waiting"
+    lacking = plan(waiting, UPLOADING, exited_report(1, 0, warnings=warnings, uploads_done=True)).status
+    assert lacking.state is State.RUNNING, "the other pod may finish its upload"
+    result = plan(lacking, UPLOADED)
+    failed = result.status
+    assert (failed.state, failed.reason, failed.attempt) == (State.FAILED, Reason.OUTPUTS_NOT_SAVED, 1)
+    assert failed.problem is not None and failed.problem.slot == 1
+    assert "final.pt" in failed.problem.cause and "checkpoint.exclude" in failed.problem.describe()
+    outcome = result.directives[pod(0).uid].outcome
+    assert outcome is not None and outcome.state == State.FAILED
+
+
+def test_job_that_wrote_nothing_completes() -> None:
+    use = CheckpointUse(has_no_outputs=True)
+    reports = [exited_report(slot, 0, uploads_done=True, checkpoint_use=use) for slot in (0, 1)]
+    assert plan(status(), *reports).status.state is State.COMPLETE
 
 
 def test_script_that_is_first_seen_to_have_finished_after_its_time_limit_completes() -> None:
