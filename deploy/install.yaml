@@ -2413,6 +2413,14 @@ spec:
                       again. By default, there is no limit.
                     minimum: 1
                     maximum: 100000000
+                  maxStopSeconds:
+                    type: integer
+                    description: The longest time that a planned stop, such as a suspension, or the last upload of a failed
+                      job may take. A stop gets 300 seconds, and more only while its save or upload advances. A preemption
+                      and the time limit allow at most 3600 seconds. An evicted pod has its grace period instead.
+                    default: 3600
+                    minimum: 60
+                    maximum: 86400
                   ttlSecondsAfterFinished:
                     type: integer
                     description: The job is deleted this many seconds after it finishes, and its run stays in the store. By

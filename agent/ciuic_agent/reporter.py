@@ -15,6 +15,7 @@ from ciuic_agent.attempt_runner import AttemptRunner
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.health.resource_pressure import ResourceMonitor
 from ciuic_agent.pod_state import PodState
+from ciuic_agent.ranks.activity import WriteMeter
 from ciuic_agent.rdma.transport import explain_transport, has_detectable_transport
 from ciuic_api.reasons import Reason
 from ciuic_api.runtime.logs import OnceLogger
@@ -41,6 +42,7 @@ class Reporter:
         self._checkpoints = checkpoints
         self._resource_pressure = resource_pressure
         self._sequence = 0
+        self._writes = WriteMeter()
         self._state = pod.local.state
         self._volume_warnings = OnceLogger(logger)
         self._urgent_state: tuple[object, ...] = ()
@@ -63,6 +65,7 @@ class Reporter:
         checkpoints.requests.poll()  # A loop answers before its first step, so no report may hold only the step.
         attempt_dir = pod.launcher.get_attempt_dir(pod.local.attempt)
         metrics = ranks.read_metrics(now)
+        is_stopping = pod.local.state is AgentState.STOPPING
         return Report(
             boot=pod.boot_id,
             sequence=self._sequence,
@@ -110,6 +113,7 @@ class Reporter:
             checkpoint_use=checkpoints.assess_use(now),
             saves=checkpoints.requests.describe(),
             terminating=pod.is_terminating,
+            are_ranks_writing=is_stopping and self._writes.poll([rank.step for rank in states], now),
             upload_idle_seconds=checkpoints.poll_upload_idle_seconds(now),
             uploads_done=uploads_done,
         )

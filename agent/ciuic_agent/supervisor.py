@@ -225,13 +225,18 @@ def _stop_ranks(local: SupervisorState, directive: Directive, facts: Facts, now:
 
 
 def _end_ranks(local: SupervisorState, directive: Directive | None, facts: Facts, now: float) -> Transition:
-    """Let running ranks save if they can, then send SIGTERM, and kill them once the grace period has passed."""
+    """Let running ranks save if they can, then send SIGTERM, and kill them once their time has passed."""
     local = _enter_state(local, AgentState.STOPPING, now)
-    if local.signaled_at is None and directive is not None and now - local.since < _limit_save(directive, facts):
+    elapsed_seconds = now - local.since
+    # A terminating pod cannot wait for the operator's deadline, because the kubelet has its own.
+    stop_seconds = directive.stop_seconds if directive is not None and local.terminated_at is None else 0
+    if stop_seconds and elapsed_seconds > stop_seconds:
+        return local, (Kill(),)
+    if local.signaled_at is None and directive is not None and elapsed_seconds < _limit_save(directive, facts):
         return local, (RequestSave(),)
     signaled_at = now if local.signaled_at is None else local.signaled_at
     local = replace(local, signaled_at=signaled_at)
-    if now - signaled_at > _get_grace_seconds(directive):
+    if not stop_seconds and now - max(signaled_at, local.terminated_at or 0.0) > _get_grace_seconds(directive):
         return local, (Kill(),)
     return local, (Terminate(),)
 
@@ -243,7 +248,7 @@ def _get_grace_seconds(directive: Directive | None) -> float:
 def _limit_save(directive: Directive, facts: Facts) -> int:
     """Return the seconds for which a stop waits for a requested save. In a Ray job, another pod may be making it."""
     if facts.stop_save is StopSave.POSSIBLE:
-        return min(directive.grace_seconds, directive.save_seconds)
+        return min(directive.stop_seconds // 2 or directive.grace_seconds, directive.save_seconds)
     if facts.stop_save in (StopSave.SAVING, None):
         return directive.save_seconds
     return 0

@@ -6,6 +6,7 @@ decoded here, because pyroute2's `DiagSocket` decodes every field of every conne
 long.
 """
 
+import os
 import socket
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -94,6 +95,9 @@ MIN_SEGMENT_BYTES = 512
 rate."""
 IO_COUNTERS = ("rchar", "wchar", "read_bytes", "write_bytes")
 """The first pair in /proc/PID/io covers all file systems. The second also covers memory-mapped files."""
+WRITE_COUNTERS = ("wchar", "write_bytes")
+RECENT_WRITE_SECONDS = 10.0
+RECENT_STEP_SECONDS = 20.0
 INSPECTION_SECONDS = 3.0
 """I/O is ignored for this long after a diagnostics request, which makes the rank write its flight recorder to a
 file."""
@@ -183,12 +187,50 @@ class ActivityTracker:
         self._sampled_at = sampled_at
 
 
-def sample_processes(members: Sequence[int]) -> ProcessSample:
+@dataclass
+class WriteMeter:
+    """Tells whether the processes of a stopping pod are writing a save, to a file or over the network.
+
+    Ranks that ignore the stop may write too, so nothing counts while their steps advance.
+    """
+
+    sampler: BackgroundCall[tuple[ProcessSample, float]] = field(default_factory=BackgroundCall)
+    list_pids: Callable[[], Sequence[int]] = lambda: procfs.list_descendants(os.getpid())
+    _sample: ProcessSample | None = None
+    _sampled_at: float = float("-inf")
+    _written_at: float = float("-inf")
+    _steps: Sequence[int] = ()
+    _stepped_at: float = float("-inf")
+
+    def poll(self, steps: Sequence[int], now: float) -> bool:
+        """Measure again, and return whether data was written in the last RECENT_WRITE_SECONDS."""
+        if steps != self._steps:
+            self._steps = steps
+            self._stepped_at = now
+        if (result := self.sampler.take_result()) is not None:
+            sample, sampled_at = result
+            min_bytes = MIN_IO_BYTES_PER_SECOND * (sampled_at - self._sampled_at)
+            if self._sample is not None and sample.count_bytes_since(self._sample) >= min_bytes:
+                self._written_at = now
+            self._sample = sample
+            self._sampled_at = sampled_at
+        if now - self._sampled_at >= SAMPLE_INTERVAL_SECONDS:
+            self.sampler.start(lambda: (_sample_writes(self.list_pids()), now))
+        return now - self._written_at < RECENT_WRITE_SECONDS and now - self._stepped_at >= RECENT_STEP_SECONDS
+
+
+def _sample_writes(members: Sequence[int]) -> ProcessSample:
+    sample = sample_processes(members, WRITE_COUNTERS)
+    sent = {inode: traffic._replace(received_bytes=0) for inode, traffic in sample.connections.items()}
+    return ProcessSample(sample.io_bytes, connections=sent)
+
+
+def sample_processes(members: Sequence[int], io_counters: Sequence[str] = IO_COUNTERS) -> ProcessSample:
     """Read processes from /proc. Those that have exited or cannot be read are left out."""
     io_bytes = 0
     stopped = False
     for member in members:
         counters = procfs.read_fields(member, "io")
-        io_bytes += sum(int(counters.get(name, 0)) for name in IO_COUNTERS)
+        io_bytes += sum(int(counters.get(name, 0)) for name in io_counters)
         stopped = stopped or procfs.read_fields(member, "status").get("State", "").startswith("T")
     return ProcessSample(io_bytes, stopped, read_traffic(members))

@@ -132,6 +132,10 @@ class RunPolicy(Schema):
     """The time limit, counted from when all pods have nodes. When it is reached, the job saves a final checkpoint and
     fails. A job that is resumed, updated, retried or requeued gets the full time again. By default, there is no
     limit."""
+    max_stop_seconds: Annotated[int, bounded(60, 86400)] = 3600
+    """The longest time that a planned stop, such as a suspension, or the last upload of a failed job may take. A stop
+    gets 300 seconds, and more only while its save or upload advances. A preemption and the time limit allow at most
+    3600 seconds. An evicted pod has its grace period instead."""
     ttl_seconds_after_finished: Annotated[int | None, bounded(0, 10**8)] = None
     """The job is deleted this many seconds after it finishes, and its run stays in the store. By default, it is
     kept."""

@@ -101,6 +101,6 @@ class Stop(Schema):
     since: str
     """When the stop began, in RFC 3339 format."""
     deadline: str
-    """When the operator stops waiting for the checkpoint, in RFC 3339 format. It is extended while uploads are
-    active."""
+    """When the operator stops waiting for the checkpoint, in RFC 3339 format. It is extended while a save or an
+    upload advances."""
     pod: DrainedPod | None = None

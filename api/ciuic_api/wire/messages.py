@@ -809,6 +809,8 @@ class Report(Message, frozen=True, kw_only=True):
     """This is reported once a training loop in this pod has accepted or declined requests for saves."""
     terminating: bool = False
     """Whether the pod is terminating. The agent stops its ranks, finishes pending uploads and exits."""
+    are_ranks_writing: bool = False
+    """Whether ranks that were asked to stop no longer train, and are writing or sending data."""
     upload_idle_seconds: Seconds | None = None
     """The time since one of this pod's own snapshots was last waiting for upload, or None if none has been seen."""
     uploads_done: bool = False
@@ -958,8 +960,11 @@ class Directive(Message, frozen=True, kw_only=True):
     stop: bool = False
     """Whether to send SIGTERM to the ranks and upload their final checkpoint, for example to suspend the job."""
     grace_seconds: int = 30
+    """The time that ranks get after SIGTERM in a drain, or that the uploads of a finished job get."""
+    stop_seconds: int = 0
+    """Ranks are killed this long after a planned stop has begun. It grows while they save, and is 0 in a drain."""
     save_seconds: int = 0
-    """The time that a script has for a requested save before a stop sends SIGTERM. The save must begin within
+    """The time that a script has for a requested save before a stop sends SIGTERM. In a drain, it must begin within
     `grace_seconds`. This is 0 unless the job could make one now, so a terminating pod also knows it without the
     operator."""
     prefers_automatic: bool = False

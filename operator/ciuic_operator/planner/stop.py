@@ -27,8 +27,8 @@ Invariants
   outlives its trigger, and only a new attempt removes it. It also outlives the pod that caused a drain, and the
   operator's process.
 - SAVED needs evidence. After an operator restart, the answer is PENDING until the agents have had time to reconnect.
-- PENDING is bounded. The deadline moves only while a save or uploads are active, and never beyond the limit of the
-  cause.
+- PENDING is bounded. Ranks and agents share one deadline. It moves only while a save or uploads are active, and never
+  beyond the limit of the cause. Only a drain gives the ranks a fixed time, which is a part of the grace period.
 - The deadline only turns PENDING into IMPOSSIBLE. A rule that keeps its pods gets SAVED whenever the store recovers.
 
 Failures do not use the protocol: a collective save cannot finish without all ranks, so they are killed at once. Neither
@@ -37,6 +37,7 @@ docs/design/recovery.md.
 """
 
 import enum
+import signal
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -62,12 +63,15 @@ from .checkpoints.snapshots import (
 )
 
 STOP_TIMEOUT_SECONDS = 300
-"""A job that deletes or resizes all of its pods gets this long to save. Its ranks get half of the time."""
+"""A stop gets this long, and more only while a save or an upload advances."""
 UPLOAD_LIMIT_SECONDS = 3600
-"""Active uploads extend such a stop up to this limit. A checkpoint can be hundreds of GB per pod."""
-FAILED_JOB_UPLOAD_SECONDS = 300
+"""A job cannot hold resources that it has lost the right to for longer, whatever its spec says."""
+SAVE_PAUSE_SECONDS = 120.0
+"""A save may write nothing for this long, for example while it gathers a model. So long may the operator be away."""
 COMMIT_SECONDS = 15.0
 """Slot 0 commits a checkpoint within this time after its last shard was uploaded."""
+LAST_UPLOAD_SECONDS = 30
+"""Ranks are killed this long before the deadline, so that their pods' uploads begin in time to extend it."""
 STEPS_PER_STOP = 3
 """Ranks should get the time of this many steps to agree on a stop, finish their step and take a snapshot."""
 STARTUP_PHASES = (Phase.INIT, Phase.RESTORE)
@@ -109,11 +113,9 @@ class Assessment:
 class Timeouts:
     """The durations of a stop in seconds, counted from its beginning."""
 
-    ranks: int
-    """Agents kill the ranks that have not exited by then."""
     initial: int
     limit: int
-    """Active uploads extend the deadline from `initial` up to this."""
+    """Active saves and uploads extend the deadline from `initial` up to this."""
 
 
 def get_step_seconds(world: World) -> float:
@@ -145,37 +147,52 @@ def rank_grace_seconds(world: World) -> int:
 def requested_save_seconds(world: World) -> int:
     """Return the time that a script gets for a save before SIGTERM, or 0 if it cannot make one.
 
-    The rest is for uploads.
+    A drain keeps half of its time for uploads.
     """
     if not can_save_before_stop(world):
         return 0
     stop = world.job.status.stop
-    cause = StopCause.DRAIN if stop is None else stop.cause
-    return POLICIES[cause].get_timeouts(world).limit // 2
+    if stop is None or stop.cause is StopCause.DRAIN:
+        return _get_drain_timeouts(world).limit // 2
+    return POLICIES[stop.cause].get_timeouts(world).limit
 
 
-def final_upload_seconds(status: JobStatus) -> int:
-    """Return how long agents may keep uploading after the job finishes. Only a failed job needs extra time."""
-    return FAILED_JOB_UPLOAD_SECONDS if status.state is State.FAILED else GRACE_SECONDS
+def planned_stop_seconds(stop: Stop) -> int:
+    """Return when ranks are killed, counted from the beginning of a stop, or 0 if the grace period decides that."""
+    if stop.cause is StopCause.DRAIN:
+        return 0
+    return max(1, int(seconds_since(stop.since, parse_time(stop.deadline))) - LAST_UPLOAD_SECONDS)
 
 
-def _get_job_timeouts(_world: World) -> Timeouts:
-    return Timeouts(ranks=STOP_TIMEOUT_SECONDS // 2, initial=STOP_TIMEOUT_SECONDS, limit=UPLOAD_LIMIT_SECONDS)
+def final_upload_seconds(world: World) -> int:
+    """Return how long agents may keep uploading after the job finishes. Idle ones lose their pods earlier."""
+    return _get_finish_timeouts(world).limit
+
+
+def _get_job_timeouts(world: World) -> Timeouts:
+    limit = world.job.spec.run_policy.max_stop_seconds
+    return Timeouts(initial=min(STOP_TIMEOUT_SECONDS, limit), limit=limit)
+
+
+def _get_imposed_timeouts(world: World) -> Timeouts:
+    timeouts = _get_job_timeouts(world)
+    return replace(timeouts, limit=min(timeouts.limit, UPLOAD_LIMIT_SECONDS))
 
 
 def _get_drain_timeouts(world: World) -> Timeouts:
     ranks = rank_grace_seconds(world)
-    return Timeouts(ranks=ranks, initial=2 * ranks, limit=ranks + max(ranks, drain_timeout_seconds(world.job)))
+    return Timeouts(initial=2 * ranks, limit=ranks + max(ranks, drain_timeout_seconds(world.job)))
 
 
 def _get_replacement_timeouts(world: World) -> Timeouts:
     seconds = max(int(FIRST_CONNECT_TIMEOUT_SECONDS), termination_grace_seconds(world.job))
-    return Timeouts(ranks=rank_grace_seconds(world), initial=seconds, limit=seconds)
+    return Timeouts(initial=seconds, limit=seconds)
 
 
 def _get_finish_timeouts(world: World) -> Timeouts:
-    seconds = final_upload_seconds(world.job.status)
-    return Timeouts(ranks=seconds, initial=seconds, limit=seconds)
+    if world.job.status.state is State.FAILED:
+        return _get_job_timeouts(world)
+    return Timeouts(initial=GRACE_SECONDS, limit=GRACE_SECONDS)  # The results are already in the store.
 
 
 # The causes
@@ -196,11 +213,11 @@ POLICIES = {
     StopCause.REPLACEMENT: Policy(Reason.SAVING_CHECKPOINT, _get_replacement_timeouts, can_keep_pods=True),
     StopCause.SUSPENSION: Policy(Reason.SUSPENDING, _get_job_timeouts),
     StopCause.UPDATE: Policy(Reason.UPDATING, _get_job_timeouts),
-    StopCause.PREEMPTION: Policy(Reason.PREEMPTED, _get_job_timeouts),
+    StopCause.PREEMPTION: Policy(Reason.PREEMPTED, _get_imposed_timeouts),
     StopCause.GROWTH: Policy(Reason.GROWING, _get_job_timeouts, can_keep_pods=True),
     StopCause.SHORTAGE: Policy(Reason.SAVING_CHECKPOINT, _get_job_timeouts, can_keep_pods=True),
     StopCause.RESTART: Policy(Reason.SAVING_CHECKPOINT, _get_job_timeouts),
-    StopCause.DEADLINE: Policy(Reason.SAVING_CHECKPOINT, _get_job_timeouts),
+    StopCause.DEADLINE: Policy(Reason.SAVING_CHECKPOINT, _get_imposed_timeouts),
     StopCause.FINISH: Policy(Reason.COMPLETED, _get_finish_timeouts),
 }
 IDLE_CAUSES = (StopCause.REPLACEMENT, StopCause.SHORTAGE)
@@ -227,9 +244,15 @@ def assess_checkpoint(world: World, cause: StopCause, leaving: Collection[Pod] =
         return Assessment(stop, StopResult.IMPOSSIBLE, problem, Obstacle.RANKS_CANNOT_SAVE)
     if _is_reconnecting(world, pods):
         return Assessment(stop, StopResult.PENDING, "Waiting for all agents to reconnect.")
-    assessment = _assess_ranks(world, stop, pods, timeouts) or _assess_uploads(world, stop, pods)
+    assessment = _assess_ranks(world, stop, pods) or _assess_uploads(world, stop, pods)
     if assessment.outcome is StopResult.PENDING and world.now >= parse_time(stop.deadline):
         message = f"The final checkpoint was not saved within {int(seconds_since(stop.since, world.now))} s."
+        return Assessment(stop, StopResult.IMPOSSIBLE, message, Obstacle.DEADLINE)
+    if assessment.outcome is StopResult.SAVED and _were_ranks_cut_off(world, stop, pods, timeouts):
+        message = (
+            f"The ranks were killed before they had finished, because the stop may take only {timeouts.limit} s"
+            " (runPolicy.maxStopSeconds)."
+        )
         return Assessment(stop, StopResult.IMPOSSIBLE, message, Obstacle.DEADLINE)
     return assessment
 
@@ -292,25 +315,44 @@ def list_attempt_pods(world: World) -> list[Pod]:
 
 
 def _renew_record(world: World, cause: StopCause, timeouts: Timeouts, pods: list[Pod]) -> Stop:
-    """Return the persisted record with its deadline extended for active uploads, or a new record."""
+    """Return the persisted record with its deadline extended for active saves and uploads, or a new record."""
     status = world.job.status
     stop = world.job.status.stop
+    now = timestamp(world.now)
     if cause is StopCause.FINISH:  # The completion time is all that this stop has to persist.
-        stop = _make_record(cause, status.completion_time or timestamp(world.now), timeouts)
-    elif stop is None or stop.cause is not cause or seconds_since(stop.since, world.now) < -timeouts.initial:
-        return _make_record(cause, timestamp(world.now), timeouts)  # In the last case, the clock was set back.
-    if seconds_since(stop.deadline, world.now) < -COMMIT_SECONDS:
-        return stop
-    is_active = is_saving_for_stop(world) or any(_is_uploading(world, pod, timeouts) for pod in pods)
-    if not is_active and not _is_reconnecting(world, pods):
+        stop = _make_record(cause, status.completion_time or now, timeouts)
+    elif stop is None or seconds_since(stop.since, world.now) < -timeouts.initial:
+        return _make_record(cause, now, timeouts)  # In the last case, the clock was set back.
+    elif stop.cause is not cause:
+        # Agents count the time of their ranks from the first request to stop.
+        keeps_start = cause is not StopCause.DRAIN and any(_is_stopping(agent) for agent in _list_agents(world, pods))
+        return _make_record(cause, now, timeouts).model_copy(update={"since": stop.since if keeps_start else now})
+    extension_seconds = _choose_extension_seconds(world, cause, timeouts, pods)
+    remaining_seconds = -seconds_since(stop.deadline, world.now)
+    if not extension_seconds or remaining_seconds > extension_seconds - COMMIT_SECONDS:
         return stop
     limit = parse_time(stop.since) + timedelta(seconds=timeouts.limit)
-    deadline = max(parse_time(stop.deadline), min(world.now + timedelta(seconds=2 * COMMIT_SECONDS), limit))
+    deadline = max(parse_time(stop.deadline), min(world.now + timedelta(seconds=extension_seconds), limit))
     return stop.model_copy(update={"deadline": timestamp(deadline)})
+
+
+def _choose_extension_seconds(world: World, cause: StopCause, timeouts: Timeouts, pods: list[Pod]) -> float:
+    """Return how much time the current activity justifies, counted from now."""
+    is_saving = is_saving_for_stop(world)
+    is_writing = any(agent.fresh and agent.report.are_ranks_writing for agent in _list_agents(world, pods))
+    if (is_saving or is_writing) and cause is not StopCause.DRAIN:
+        return SAVE_PAUSE_SECONDS + LAST_UPLOAD_SECONDS
+    if is_saving or _is_reconnecting(world, pods) or any(_is_uploading(world, pod, timeouts) for pod in pods):
+        return 2 * COMMIT_SECONDS
+    return 0.0
 
 
 def _make_record(cause: StopCause, since: str, timeouts: Timeouts) -> Stop:
     return Stop(cause=cause, since=since, deadline=timestamp(parse_time(since) + timedelta(seconds=timeouts.initial)))
+
+
+def _is_stopping(agent: Agent) -> bool:
+    return agent.report.state is AgentState.STOPPING
 
 
 def _is_reconnecting(world: World, pods: list[Pod]) -> bool:
@@ -358,7 +400,8 @@ def _find_problem_with_ranks(world: World, pods: list[Pod], timeouts: Timeouts) 
     if has_crashed or any(report.failure for report in reports):
         return "A rank has failed."
     running = [rank for rank in ranks if rank.exit_code is None]
-    if any(rank.stalled_seconds > timeouts.ranks for rank in running):
+    is_writing = any(report.are_ranks_writing for report in reports)
+    if not is_writing and any(rank.stalled_seconds > timeouts.initial / 2 for rank in running):
         return "A rank is stalled."
     departed = [pod for pod in pods if pod.uid in world.agents and _get_agent(world, pod) is None]
     has_lost_ranks = any(may_have_ranks(world, pod) for pod in departed)
@@ -368,7 +411,7 @@ def _find_problem_with_ranks(world: World, pods: list[Pod], timeouts: Timeouts) 
     return None
 
 
-def _assess_ranks(world: World, stop: Stop, pods: list[Pod], timeouts: Timeouts) -> Assessment | None:
+def _assess_ranks(world: World, stop: Stop, pods: list[Pod]) -> Assessment | None:
     """Wait for the ranks to exit. Return None once they have, or if no checkpoint depends on them."""
     job = world.job
     if not job.status.ranks_started or stop.cause is StopCause.FINISH:
@@ -377,16 +420,26 @@ def _assess_ranks(world: World, stop: Stop, pods: list[Pod], timeouts: Timeouts)
         message = "The pods are bound to another installation of the operator."
         return Assessment(stop, StopResult.IMPOSSIBLE, message, Obstacle.AGENT_UNREACHABLE)
     # Without a report, ranks are assumed to be gone by the time at which their agent would have killed them.
-    is_in_time = seconds_since(stop.since, world.now) <= timeouts.ranks
+    rank_seconds = planned_stop_seconds(stop) or rank_grace_seconds(world)
+    is_in_time = seconds_since(stop.since, world.now) <= rank_seconds
     if not any(_should_wait_for_ranks(world, pod, is_in_time) for pod in pods):
         return None
     if job.capabilities.has_managed_loop or can_save_before_stop(world):
         return Assessment(stop, StopResult.PENDING, "All ranks are stopping after the same step to save a checkpoint.")
     message = (
-        f"The program of each rank gets SIGTERM and {timeouts.ranks} s to exit."
+        f"The program of each rank gets SIGTERM and {rank_seconds} s to exit."
         " A shell that started it, such as sh -c, gets the signal only if it has a trap."
     )
     return Assessment(stop, StopResult.PENDING, message)
+
+
+def _were_ranks_cut_off(world: World, stop: Stop, pods: list[Pod], timeouts: Timeouts) -> bool:
+    """Return whether a planned stop has reached its limit, and has killed ranks."""
+    is_planned = stop.cause not in (StopCause.DRAIN, StopCause.FINISH, *IDLE_CAUSES)
+    if not is_planned or seconds_since(stop.since, world.now) < timeouts.limit - LAST_UPLOAD_SECONDS:
+        return False
+    ranks = [rank for agent in _list_agents(world, pods) for rank in agent.report.ranks]
+    return any(rank.exit_code == -signal.SIGKILL for rank in ranks)
 
 
 def _should_wait_for_ranks(world: World, pod: Pod, is_in_time: bool) -> bool:

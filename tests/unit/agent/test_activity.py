@@ -3,12 +3,13 @@
 import os
 import socket
 import threading
+from pathlib import Path
 
 import pytest
 
 from ciuic.ipc.progress import Activity, Progress, Source
 from ciuic_agent.ranks import activity
-from ciuic_agent.ranks.activity import ActivityTracker, ProcessSample
+from ciuic_agent.ranks.activity import ActivityTracker, ProcessSample, WriteMeter
 from ciuic_agent.ranks.reporting import MetricsTracker, add_step_origin
 from ciuic_agent.threads import BackgroundCall
 from ciuic_api.wire.messages import RankState
@@ -94,3 +95,18 @@ def test_process_that_blocks_its_inspection_does_not_block_reports(monkeypatch: 
         assert tracker.update(RankState(rank=0, stalled_seconds=now), 1, Activity(), 0, now).stalled_seconds == now
     released.set()
     assert len(threads) <= 1
+
+
+@pytest.mark.parametrize(("work", "is_writing"), [("write", True), ("read", False), ("write and train", False)])
+def test_stopping_ranks_are_writing_only_if_they_do_not_train(work: str, is_writing: bool) -> None:
+    meter = WriteMeter(BackgroundCall(InlineExecutor()), lambda: [os.getpid()])
+    results = []
+    with Path("/dev/zero").open("r+b", buffering=0) as file:
+        for now in range(0, 60, 5):
+            if work == "read":
+                file.read(10**7)
+            else:
+                file.write(bytes(10**7))
+            results.append(meter.poll([now if work == "write and train" else 0], now))
+    assert results[-1] is is_writing
+    assert not [meter.poll([0], now) for now in range(60, 120, 5)][-1]

@@ -126,3 +126,21 @@ def test_a_stop_of_an_earlier_attempt_does_not_shorten_the_next_one() -> None:
     stopping, effects = supervisor.step(running, stop, Facts(ranks_alive=1, stop_save=StopSave.POSSIBLE), 1000.0)
     assert effects == (RequestSave(),)
     assert supervisor.step(stopping, stop, Facts(ranks_alive=1, stop_save=StopSave.SAVED), 1001.0)[1] == (Terminate(),)
+
+
+@pytest.mark.parametrize("stop_save", [StopSave.SAVING, StopSave.IMPOSSIBLE])
+def test_planned_stop_kills_at_the_operators_deadline_and_an_eviction_after_the_grace_period(
+    stop_save: StopSave,
+) -> None:
+    facts = Facts(ranks_alive=1, stop_save=stop_save)
+
+    def is_killed(local: SupervisorState, stop_seconds: int, now: float) -> bool:
+        directive = Directive(attempt=1, run=False, slot=0, stop=True, stop_seconds=stop_seconds, save_seconds=3600)
+        return supervisor.step(local, directive, facts, now)[1] == (Kill(),)
+
+    signaled_at = None if stop_save is StopSave.SAVING else 0.0
+    local = SupervisorState(attempt=1, state=AgentState.STOPPING, started_attempt=1, signaled_at=signaled_at)
+    assert [is_killed(local, 270, 269), is_killed(local, 270, 271), is_killed(local, 900, 899)] == [False, True, False]
+    if signaled_at is not None:
+        evicted = supervisor.terminate(local, 100.0)
+        assert [is_killed(evicted, 900, 129), is_killed(evicted, 900, 131)] == [False, True]

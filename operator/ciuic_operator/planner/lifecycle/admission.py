@@ -67,7 +67,10 @@ def handle_eviction(world: World) -> Plan | None:
 
 def _delete_remaining_pods(world: World, holders: list[Pod], reason: Reason, summary: str) -> Plan:
     """Delete the pods that a cleanup policy or a finalizer keeps running. The job's result does not change."""
-    if not world.job.deleting and assess_checkpoint(world, StopCause.FINISH).outcome is StopResult.PENDING:
+    may_wait = (
+        not world.job.deleting and seconds_since(world.job.status.completion_time, world.now) < UPLOAD_LIMIT_SECONDS
+    )
+    if may_wait and assess_checkpoint(world, StopCause.FINISH).outcome is StopResult.PENDING:
         return keep_state(world)
     actions: tuple[Action, ...] = delete_pods((pod for pod in holders if not pod.deleting), "the job is evicted")
     if actions:

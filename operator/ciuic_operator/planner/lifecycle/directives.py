@@ -50,9 +50,9 @@ from ciuic_operator.planner.recovery.load_fallback import order_pins
 from ciuic_operator.planner.recovery.repairs import find_containers_to_restart
 from ciuic_operator.planner.recovery.warm_restart import has_run_out_of_memory, is_warm, should_keep_warm
 from ciuic_operator.planner.stop import (
-    POLICIES,
     final_upload_seconds,
     is_stopping_for,
+    planned_stop_seconds,
     rank_grace_seconds,
     requested_save_seconds,
 )
@@ -249,12 +249,6 @@ def _build_run_orders(world: World) -> Directive:
     is_stopping = is_suspended or status.stop is not None
     should_exit = is_finished and job.spec.run_policy.clean_pod_policy is not CleanPodPolicy.NONE
 
-    if status.stop is not None and status.ranks_started:
-        grace_seconds = POLICIES[status.stop.cause].get_timeouts(world).ranks
-    elif should_exit:
-        grace_seconds = final_upload_seconds(status)
-    else:
-        grace_seconds = rank_grace_seconds(world)
     outcome = None
     if job.has_store and (is_finished or is_suspended):
         outcome = FinalState(state=status.state, reason=status.reason or "", message=status.message or "")
@@ -265,7 +259,8 @@ def _build_run_orders(world: World) -> Directive:
         slot=SPARE,
         run=status.ranks_started and not is_finished and not is_stopping,
         stop=status.ranks_started and (is_stopping or (is_finished and not should_exit)),
-        grace_seconds=grace_seconds,
+        grace_seconds=final_upload_seconds(world) if should_exit else rank_grace_seconds(world),
+        stop_seconds=planned_stop_seconds(status.stop) if status.stop is not None and status.ranks_started else 0,
         finish=should_exit,
         outcome=outcome,
         has_driver_succeeded=not is_stopping and world.has_driver_succeeded,

@@ -228,7 +228,7 @@ def test_failed_job_flushes_its_snapshot() -> None:
     before = world(job(status(highest_step=95), watchdog={"restarts": {"max": 0}}), PODS, dead)
     plan = planner.plan(before)
     assert plan.status.state is State.FAILED and requested_uploads(plan) == {SNAPSHOTS[0]}
-    assert all(directive.finish and directive.grace_seconds == 300 for directive in plan.directives.values())
+    assert all(directive.finish and directive.grace_seconds == 3600 for directive in plan.directives.values())
     uploads = {slot: quiesced_report(slot, 1, local_checkpoints=SNAPSHOTS, uploads_done=slot == 1) for slot in (0, 1)}
     later = replace(world(replace(before.job, status=plan.status), PODS, uploads), now=before.now)
     assert deletes()(planner.plan(advance(later, plan, 299.0)))

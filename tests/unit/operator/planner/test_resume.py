@@ -206,14 +206,14 @@ def test_finished_run_says_that_nothing_is_left(step: int, warnings: list[str]) 
 UNSAVED = agent_warnings("OutputsNotSaved", "These files of the script are not in the store: /out/model.bin.")
 
 
-def test_completed_job_names_its_unsaved_outputs() -> None:
+def test_finished_job_names_its_unsaved_outputs() -> None:
     script = Script()
     script.reconcile(*(training_report(slot, step=5, warnings=UNSAVED) for slot in (0, 1)))
     assert not script.status.warnings
     reports = [exited_report(slot, 0, uploads_done=True, warnings=UNSAVED) for slot in (0, 1)]
     for _ in range(2):
         script.reconcile(*reports)
-    assert script.status.state is State.COMPLETE and "model.bin" in get_warning_text(script.status, "OutputsNotSaved")
+    assert script.status.state is State.FAILED and "model.bin" in get_warning_text(script.status, "OutputsNotSaved")
 
 
 @pytest.mark.parametrize(("empty_pods", "has_checkpoint"), [(2, False), (1, False), (2, True)])

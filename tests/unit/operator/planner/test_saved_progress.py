@@ -65,7 +65,9 @@ class Script:
             newest=newest,
             step_is_known=newest is None or newest.step is not None,
             excess_steps=self._number - newest.step if newest and newest.step else 0,
-            resume=restored and ResumeEvidence(checkpoint=restored, was_read=self.was_read, has_continued=True),
+            resume=ResumeEvidence(checkpoint=restored, was_read=self.was_read, has_continued=True)
+            if restored
+            else None,
         )
 
 

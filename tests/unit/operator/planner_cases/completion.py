@@ -214,7 +214,7 @@ CASES: tuple[Case, ...] = (
         Reason.SUSPENDING,
         all_of(
             no_action,
-            lambda p: all((d.stop, d.run, d.grace_seconds) == (True, False, 150) for d in p.directives.values()),
+            lambda p: all((d.stop, d.run, d.stop_seconds) == (True, False, 270) for d in p.directives.values()),
         ),
     ),
     Case(
@@ -299,7 +299,7 @@ CASES: tuple[Case, ...] = (
         "suspension message for a custom script",
         world(job(status(), command=["python", "x.py"], runPolicy={"suspend": True}), PODS, {0: training_report(0)}),
         Reason.SUSPENDING,
-        message_contains("The program of each rank gets SIGTERM and 150 s to exit"),
+        message_contains("The program of each rank gets SIGTERM and 270 s to exit"),
     ),
     Case(
         "suspension message after an upload timeout",
