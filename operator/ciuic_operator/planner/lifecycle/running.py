@@ -15,6 +15,7 @@ from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import AgentState
+from ciuic_api.wire.pacing import is_steady
 from ciuic_operator.diagnosis.hang_detection import (
     EARLY_CHECK_SECONDS,
     LAUNCHED_STATES,
@@ -140,8 +141,8 @@ def find_idle_limit(world: World, status: JobStatus) -> float:
         return 0.0
     for pod in world.pods:
         agent = world.agents.get(pod.uid)
-        is_steady = pod.active and agent is not None and agent.fresh and agent.stable_seconds >= SETTLE_SECONDS
-        if not is_steady and not pod.has_terminated:
+        is_connected = pod.active and agent is not None and agent.fresh and agent.stable_seconds >= SETTLE_SECONDS
+        if not is_connected and not pod.has_terminated:
             return 0.0
     phases = {Phase.STEP, *(duration.phase for duration in status.phase_durations)}
     configured = filter(None, map(world.job.watchdog_config.timeouts.get_seconds, Phase))
