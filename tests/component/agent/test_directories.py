@@ -26,7 +26,7 @@ PLAIN = SCRIPT.replace("BEGIN", "")
 
 
 @pytest.fixture
-def job(agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path) -> Job:
+def job(agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, credentials: None, tmp_path: Path) -> Job:
     return Job(agent_server, new_agent, s3, tmp_path)
 
 

@@ -104,7 +104,7 @@ async def test_changed_archive_is_a_permanent_problem(job: Job, image: Image) ->
     assert not (job.base / "workspace-0/train.py").exists()
 
 
-SELF_CHANGING = """
+FAILING_ONCE = """
 import os, sys
 from pathlib import Path
 from ciuic.hook.checkpoints import checkpoints
@@ -117,8 +117,6 @@ def write(name):
 
 if not Path("first.txt").exists():
     write("first.txt")
-    write("train.py")
-    os.remove("lib/model.py")
     sys.exit(1)
 checkpoints.begin_stage("Test", "out")
 with checkpoints.saving("out/checkpoint-5", Scope.RANK, step=5):
@@ -130,8 +128,8 @@ os.mkfifo("pipe")
 """
 
 
-async def test_restart_restores_the_code_and_success_uploads_only_the_outputs(job: Job, image: Image) -> None:
-    job.pack({"train.py": SELF_CHANGING, "lib/model.py": "", "results.csv": "old", "out/README": ""})
+async def test_last_version_has_the_files_of_all_attempts_but_no_inputs(job: Job, image: Image) -> None:
+    job.pack({"train.py": FAILING_ONCE, "lib/model.py": "", "results.csv": "old", "out/README": ""})
     job.upload()
     pod = job.create_pod(image)
     await job.start(pod, 1)
