@@ -345,6 +345,7 @@ class Tracker:
         last_ns = max(file.entry.version.modified_ns for file in files)
         is_busy = self._busy_steps > VOLATILE_CHANGES or self._busy_seconds > VOLATILE_SECONDS
         is_volatile = all(file.is_volatile for file in files) or (is_busy and not all(map(self._has_settled, files)))
+        may_be_cut_off = any(file.is_interrupted for file in files)  # A kill closes files before it is reported.
         return Changes(
             exist=bool(markers) or any(file.entry.version.size_bytes for file in files),
             has_marker=bool(markers),
@@ -355,7 +356,7 @@ class Tracker:
             step_after=max(0, *(file.changed_step for file in files)),
             quiet_seconds=min(PATIENCE_SECONDS, scan.now - max(file.changed_at for file in files)),
             has_open_file=not scan.open_files.keys().isdisjoint(paths),
-            is_volatile=is_volatile and not scan.reported,
+            is_volatile=is_volatile and not scan.reported and not may_be_cut_off,
             lacks_part=not markers and self.had_marker,
         )
 

@@ -215,12 +215,17 @@ def test_declared_save_that_is_open_at_a_kill_is_undone_whole(
     assert not (job.script.root / "step-30").exists()
 
 
+@pytest.mark.parametrize("later_steps", [0, 5])
 @pytest.mark.parametrize("has_closed", [False, True])
-def test_scan_between_a_kill_and_its_report_does_not_finish_a_save(tmp_path: Path, has_closed: bool) -> None:
+def test_scan_between_a_kill_and_its_report_does_not_finish_a_save(
+    tmp_path: Path, has_closed: bool, later_steps: int
+) -> None:
     job = SavingJob(tmp_path, checkpoint_pattern="last.pt")
     job.step(10)
     job.script.write("last.pt", keep_open=Access.WRITE)
     job.wait()
+    for later in range(later_steps):  # A thread writes the save.
+        job.step(11 + later)
     job.script.interrupted = set() if has_closed else set(job.script.open_files)
     job.script.open_files.clear()
     job.wait()
