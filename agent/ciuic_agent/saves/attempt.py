@@ -129,8 +129,7 @@ class Attempt:
         self._watching = Worker("directory", self._watch)
         self._coordinating = Worker("coordinator", self._coordinate)
         self._directory: Path | None = None
-        self._exited_at = self._answered_at = math.inf
-        self._is_abandoned = False
+        self._exited_at = self._answered_at = self._abandoned_at = math.inf
         self._problem = ""
         self._unprotected_saves = UnprotectedSaves()
         self.update: CheckpointPart | None = None
@@ -220,7 +219,7 @@ class Attempt:
     def finish(self) -> None:
         """Wait for the last save, because the next attempt is about to begin. That takes at most SILENCE_SECONDS."""
         self.handle_ranks_exited(Ending.KILLED)
-        self._is_abandoned = True
+        self._abandoned_at = time.monotonic()
         if self._directory is not None:
             self._watching.join(SILENCE_SECONDS + POLL_SECONDS[1])
         self._watching.stop()
@@ -285,6 +284,10 @@ class Attempt:
             if watcher.orders != orders or is_stale or processes.has_new_request(watcher.activity):
                 return
 
+    @property
+    def _is_abandoned(self) -> bool:
+        return self._abandoned_at < math.inf
+
     def _measure_silence(self) -> float:
         """Return the seconds since this pod has heard from slot 0, or since slot 0 has heard from all pods."""
         silent_seconds = time.monotonic() - min(self.watcher.heard_at, self._answered_at) - self._round_seconds
@@ -307,7 +310,7 @@ class Attempt:
             return True
         # While the ranks of another pod run, they may still save for a stop. The grace period or the next attempt ends
         # that.
-        return self._is_abandoned and time.monotonic() - self._exited_at > SILENCE_SECONDS
+        return time.monotonic() - self._abandoned_at > SILENCE_SECONDS
 
     def _coordinate(self) -> None:
         coordinator = self._coordinator

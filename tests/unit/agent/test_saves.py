@@ -8,6 +8,7 @@ import sys
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -231,6 +232,21 @@ def test_scan_between_a_kill_and_its_report_does_not_finish_a_save(
     job.wait()
     job.end()
     assert job.list_steps() == [10] * has_closed
+
+
+def test_pod_that_has_failed_long_before_the_restart_takes_part_in_the_last_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    monkeypatch.setattr(attempt, "time", SimpleNamespace(monotonic=lambda: job.now))
+    failed = job.pods[1].saves.attempt
+    assert failed is not None
+    failed.handle_ranks_exited(Ending.KILLED)
+    job.wait(2 * attempt.SILENCE_SECONDS)  # The rank of pod 0 still runs.
+    failed.finish()
+    assert not failed._is_over()
+    job.wait(2 * attempt.SILENCE_SECONDS)
+    assert failed._is_over()
 
 
 @pytest.mark.parametrize("is_observed", [False, True])
