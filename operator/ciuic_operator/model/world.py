@@ -17,13 +17,24 @@ from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Detector, Watchdog
 from ciuic_api.status.job import JobStatus, ObservedCheckpoint, Revision
 from ciuic_api.status.resume import ResumeOutcome
-from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, CheckpointUse, PodWarning, RankState, Report, RunState, Tier
+from ciuic_api.wire.messages import (
+    TERMINATED_EXIT_CODE,
+    AgentState,
+    CheckpointUse,
+    PodWarning,
+    RankState,
+    Report,
+    RunState,
+    Tier,
+)
 
 from .node_signals import Signal
 from .phase_timeouts import compute_timeout_seconds
 
 MAX_REPORT_AGE_SECONDS = 5.0
 """An agent's report is stale after this many seconds and no longer proves that its pod is healthy."""
+MAX_BUSY_SECONDS = 60.0
+"""A connected agent that has uploads left may be silent for this long before a stop no longer waits for it."""
 RECONNECT_SECONDS = 15.0
 """After the operator starts, agents have this many seconds to reconnect before missing heartbeats count."""
 STUCK_POD_SECONDS = 60.0
@@ -331,6 +342,12 @@ class Agent:
         state."""
         return self.connected and self.heartbeat_age_seconds <= MAX_REPORT_AGE_SECONDS
 
+    @property
+    def is_present(self) -> bool:
+        """Return whether the agent of a terminating pod is still there. Storing 100,000 files can delay its reports."""
+        is_busy = self.report.state is AgentState.EXITED and not self.report.uploads_done
+        return self.fresh or (self.connected and is_busy and self.heartbeat_age_seconds <= MAX_BUSY_SECONDS)
+
 
 @dataclass(frozen=True, kw_only=True)
 class Node:
@@ -538,7 +555,7 @@ class World:
             if not pod.deleting or pod.slot not in range(self.job.nodes) or self.newest_pods[pod.slot] is not pod:
                 continue
             agent = self.agents.get(pod.uid)
-            if agent is not None and agent.fresh:
+            if agent is not None and agent.is_present:
                 agents[pod.slot] = agent
         return agents
 

@@ -368,7 +368,7 @@ def _get_agent(world: World, pod: Pod) -> Agent | None:
     An active pod that is silent may only have lost its connection.
     """
     agent = world.agents.get(pod.uid)
-    if agent is not None and (pod.active or agent.fresh):
+    if agent is not None and (pod.active or agent.is_present):
         return agent
     return None
 

@@ -110,3 +110,13 @@ def test_new_ranks_wait_for_a_pod_that_was_evicted_during_the_restart(old: Repor
 def test_terminating_pod_may_upload_for_its_whole_grace_period(draining: JobStatus, seconds: int, attempt: int) -> None:
     reports = {pod(0): exited_report(0, 0), EVICTED: exited_report(1, 0)}
     assert planner.plan(script_world(draining, reports, seconds, checkpoint={"path": PATH})).status.attempt == attempt
+
+
+@pytest.mark.parametrize(("connected", "silent_seconds", "attempt"), [(True, 20, 1), (True, 61, 2), (False, 20, 2)])
+def test_terminating_pod_may_report_late_while_it_uploads(
+    draining: JobStatus, connected: bool, silent_seconds: int, attempt: int
+) -> None:
+    reports = {pod(0): exited_report(0, 0, uploads_done=True), EVICTED: exited_report(1, 0)}
+    observed = script_world(draining, reports, 100, checkpoint={"path": PATH})
+    late = replace(observed.agents[EVICTED.uid], connected=connected, heartbeat_age_seconds=silent_seconds)
+    assert planner.plan(replace(observed, agents={**observed.agents, EVICTED.uid: late})).status.attempt == attempt
