@@ -70,6 +70,8 @@ class Program:
     """The additional restarts that a kill may cost. docs/guides/own-script.md lists each such difference."""
     extra_work: int = 0
     """The additional steps that the fault may cost. That guide lists this difference."""
+    max_restarts: int | None = None
+    """The restart limit of a job that is going to fail. Reaching the default takes half an hour."""
     may_lack: tuple[str, ...] = ()
     """The files that a new disk does not get back. That guide lists this difference too."""
     days: int = 1
@@ -170,7 +172,16 @@ CURRENT_PROGRAMS = (
         checkpoint={"pattern": "last.pth.tar", "resumeArgs": ["--resume", "$(CIUIC_RESUME_FROM)"]},
         varying=("out/2*",),
     ),
-    Program("torn_save", "saving 24", can_gain=True, suite=SLOW),
+    # Nothing proves that this file is a save, so both jobs crash on it at every start.
+    Program("torn_save", "saving 24", max_restarts=1),
+    Program(
+        "torn_declared_save",
+        "saving 24",
+        script="torn_save.py",
+        checkpoint={"pattern": "model.pkl"},
+        can_gain=True,
+        suite=SLOW,
+    ),
     Program("large_checkpoint", "29", volume_bytes=20 * MIB),
     Program("large_array", "7", directory=None, memory_bytes=560 * MIB, suite="pods"),
     # Other faults.
@@ -184,18 +195,14 @@ CURRENT_PROGRAMS = (
     describe_sharded_program("shared", "adapter", fault=Fault.LOST_POD),
     *(describe_sharded_program("disks", style, storage=Storage.DISKS) for style in SAVE_STYLES),
     describe_sharded_program("slow_first_agent", "marker", **PAUSED_AGENT),
-    # This pod has no marker, and its agent has never seen the shard closed. The kill may have cut it off.
-    describe_sharded_program("slow_second_agent", "marker", **PAUSED_AGENT, faulty_slot=1, extra_work=10),
-    # The guide's two remedies lose nothing.
+    describe_sharded_program("slow_second_agent", "marker", **PAUSED_AGENT, faulty_slot=1),
     describe_sharded_program("slow_second_agent", "adapter", **PAUSED_AGENT, faulty_slot=1),
     describe_sharded_program(
         "slow_second_agent_with_own", "marker", script="sharded.py --all-markers", **PAUSED_AGENT, faulty_slot=1
     ),
     describe_sharded_program("lost_disk", "mirror", **LOST_DISK, faulty_slot=1, suite=SLOW),
     describe_sharded_program("lost_disk", "marker", **LOST_DISK),
-    describe_sharded_program(
-        "lost_disk", "adapter", **LOST_DISK, faulty_slot=1, may_lack=("disk-1/out/checkpoint-10/shard-1.json",)
-    ),
+    describe_sharded_program("lost_disk", "adapter", **LOST_DISK, faulty_slot=1),
     *(describe_sharded_program("s3fs", style, storage=Storage.S3FS, suite="storage") for style in SAVE_STYLES),
     *(
         describe_sharded_program("no_rename", style, storage=Storage.NO_RENAME, suite="storage")

@@ -90,7 +90,10 @@ class Run:
         if program.directory is not None:
             checkpoint["directory"] = str(self.volume / program.directory)
         size = {"nodes": program.pods, "ranksPerNode": program.ranks, "accelerator": "cpu"}
-        return {**size, "command": program.command, "checkpoint": checkpoint}
+        spec = {**size, "command": program.command, "checkpoint": checkpoint}
+        if program.max_restarts is not None:
+            spec["watchdog"] = {"restarts": {"max": program.max_restarts}}
+        return spec
 
 
 @dataclass(frozen=True)
