@@ -375,6 +375,15 @@ class Tracker:
                     paths.add(path)
         return paths
 
+    def is_written_with(self, save: str, open_files: Set[str]) -> bool:
+        """Return whether a declared path belongs to the same save as some open files.
+
+        `model-30.pt` does with an `optimizer-30.pt` of the same step. `step-20` never does with `step-30/model.pt`.
+        """
+        if save not in self.files:
+            return any(is_within(path, save) for path in open_files)
+        return any(self.files[save].changed_step >= self.files[path].begun_step for path in open_files)
+
     # --- Versions of the directories ---
 
     def describe_files(self, saved: Set[str], step: int) -> tuple[dict[str, FileEntry], set[str]]:

@@ -295,8 +295,10 @@ class Watcher:
         activity = self.activity
         saves = set(cut_off)
         needs_marker = self._config.completion_marker is not None or self.tracker.had_marker
-        if cut_off or (needs_marker and not has_marker and self.ending is not Ending.SUCCEEDED):
-            saves.update(declared, filter(self.tracker.has_overwritten, journal.saves))
+        lacks_marker = needs_marker and not has_marker and self.ending is not Ending.SUCCEEDED
+        if cut_off or lacks_marker:
+            saves.update(filter(self.tracker.has_overwritten, journal.saves))
+            saves.update(save for save in declared if lacks_marker or self.tracker.is_written_with(save, cut_off))
         is_reported = self._config.nodes == 1 and rules.select_report(reports, activity.reporters) is not None
         for report in reports if self.ending is not Ending.SUCCEEDED else ():
             is_unfinished = not is_reported

@@ -279,6 +279,19 @@ def test_marker_counts_although_the_lost_pod_has_not_seen_it(tmp_path: Path, has
     assert job.pods[0].read_files()["last/model"] == ("new" if has_marker else "old")
 
 
+@pytest.mark.parametrize("name", ["step-{}/model", "step-{}.pt"])
+def test_torn_save_does_not_undo_the_previous_one_that_never_became_a_checkpoint(tmp_path: Path, name: str) -> None:
+    job = SavingJob(tmp_path, checkpoint_pattern="step-*")
+    for step in (1, 2):
+        job.script.report(steps=(step,))
+        job.script.open_files.clear()
+        job.script.write(name.format(step), keep_open=Access.WRITE)
+        job.wait()
+    job.stop(Ending.KILLED)
+    job.start()
+    assert list(job.pods[0].read_files()) == [name.format(1)]
+
+
 def test_declared_save_that_lacks_the_part_of_a_pod_is_undone(tmp_path: Path) -> None:
     job = SavingJob(tmp_path, nodes=2, checkpoint_pattern="step-*")
     for step, pods in ((10, job.pods), (20, job.pods[:1])):
