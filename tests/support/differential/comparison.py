@@ -52,7 +52,7 @@ def list_harms(program: Program, ours: Outcome, plain: Outcome, undisturbed: Out
         has_outage = program.fault is Fault.OUTAGE and plain.restarts > 0
         if ours.restarts > allowed_restarts and not has_outage:
             harms.append(f"new failure: {ours.restarts} restarts instead of {plain.restarts}")
-        if ours.work > plain.work + (program.extra_work if plain.restarts else 0):
+        if ours.work > plain.work:
             harms.append(f"lost work: {ours.work} units instead of {plain.work}")
 
     if may_differ:
@@ -73,8 +73,6 @@ def list_harms(program: Program, ours: Outcome, plain: Outcome, undisturbed: Out
 
 def _list_known_differences(program: Program, path: str, reference: Outcome) -> list[str]:
     """Return what else a file may be after a restart. A pod's disk also gets exact copies of the other pods' files."""
-    if path in program.may_lack:
-        return ["missing"]
     if program.storage is not Storage.DISKS or path in reference.results:
         return []
     name = path.partition("/")[2]

@@ -68,12 +68,8 @@ class Program:
     differ."""
     extra_restarts: int = 0
     """The additional restarts that a kill may cost. docs/guides/own-script.md lists each such difference."""
-    extra_work: int = 0
-    """The additional steps that the fault may cost. That guide lists this difference."""
     max_restarts: int | None = None
     """The restart limit of a job that is going to fail. Reaching the default takes half an hour."""
-    may_lack: tuple[str, ...] = ()
-    """The files that a new disk does not get back. That guide lists this difference too."""
     days: int = 1
     """How often the same job is submitted. The file `day` counts from 1, and the directory `pod` begins empty each
     time."""
