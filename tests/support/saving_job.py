@@ -217,6 +217,8 @@ class SavingJob:
         self.coordinator = Coordinator(
             self.pods[0].config, attempt, watchers, watchers[0].newest, clock=lambda: self.now
         )
+        assert self.pods[0].saves.attempt is not None
+        self.pods[0].saves.attempt._coordinator = self.coordinator
         self.wait()
         return checkpoint
 

@@ -44,6 +44,7 @@ SILENCE_SECONDS = 30.0
 HOLD_SECONDS = 3600.0
 UPDATE_SECONDS = 20.0
 MAX_NAMED_FILES = 3
+MAX_MISSED_SAVES = 5
 
 UNSHARED_VOLUME = Finding(
     "Checkpoints are lost with any pod, because the pods do not share their directory and there is no checkpoint.path.",
@@ -57,6 +58,10 @@ UNKNOWN_SHARING = Finding(
 UNREACHABLE_PODS = Finding(
     "No checkpoint is taken or uploaded, because pod 0 cannot reach the agents of all other pods.",
     "Allow connections on all ports between the pods of the job.",
+)
+MISSED_SAVES = Finding(
+    "No checkpoint is taken, because the script overwrites its save before the agent has listed the directory.",
+    "Save less often or under new names, or add directories with many files to checkpoint.exclude.",
 )
 UNDECLARED_SAVE = Finding(
     f"A restart would leave {RESUME_ENV} empty and omit checkpoint.resumeArgs, because no save is declared."
@@ -443,6 +448,8 @@ class Attempt:
         findings = list(self.preparation.findings)
         if watcher.ending is None and not watcher.orders.is_final and self._measure_silence() > SILENCE_SECONDS:
             findings.append(UNREACHABLE_PODS)
+        elif self._coordinator is not None and self._coordinator.failures >= MAX_MISSED_SAVES:
+            findings.append(MISSED_SAVES)
         if UNKNOWN_VOLUME in watcher.orders.volumes:
             findings.append(UNKNOWN_SHARING)
         elif watcher.newest is not None and config.store is None and len(watcher.newest.slots) < config.nodes:

@@ -117,7 +117,8 @@ class Coordinator:
         self._mirror_at = -math.inf
         self._has_mirrored_end = False
         """Whether a checkpoint has followed the end of all ranks. A change that it has left out must not cause more."""
-        self._failures = 0
+        self.failures = 0
+        """The number of complete saves in a row that could not be taken."""
 
     def poll(self) -> bool:
         """Do one round, and return whether all pods have answered."""
@@ -134,11 +135,11 @@ class Coordinator:
                 proposal = self._propose(save, views)
                 if self._take(proposal):
                     self.orders = replace(self.orders, concluded=proposal.token)
-                    self._failures = 0
+                    self.failures = 0
                 else:
                     self.orders = replace(self.orders, dropped=proposal.token)
-                    self._failures = self._failures + 1
-            if all(view.ending for view in views) and (save is None or self._failures > 1):
+                    self.failures += 1
+            if all(view.ending for view in views) and (save is None or self.failures > 1):
                 written = tuple({path for view in views for path in view.written})
                 unfinished = tuple({path for view in views for path in view.unfinished})
                 self.orders = replace(self.orders, written=written, unfinished=unfinished, is_final=True)

@@ -16,6 +16,7 @@ import pytest
 from ciuic.ipc.checkpoint_directory import BatchDigest, Observations, Scope, TrainingStage
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.saves import attempt, disk
+from ciuic_agent.saves.coordinator import Assignment
 from ciuic_agent.saves.plan import build_plan, open_stored
 from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.rules import Offer, View, divide_files
@@ -388,6 +389,32 @@ def test_last_checkpoint_has_a_volatile_file_that_was_open_at_the_last_scan(tmp_
     job.wait(polls=1)
     job.stop()
     assert job.read_stored()["state.json"] == "last"
+
+
+def test_save_that_is_always_overwritten_too_soon_causes_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = SavingJob(tmp_path, checkpoint_pattern="last.pt")
+    watcher = job.pods[0].watcher
+    hold = watcher.hold
+
+    def hold_late(assignment: Assignment) -> bool:
+        job.script.write("last.pt", "newer")
+        return hold(assignment)
+
+    job.step(1)
+    job.script.write("last.pt")
+    with monkeypatch.context() as patch:
+        patch.setattr(watcher, "hold", hold_late)
+        for step in range(2, 20):
+            job.step(step)
+    assert not job.list_steps()
+    assert any("overwrites its save" in cause for cause in list_findings(job))
+
+    job.step(20)
+    job.step(21)
+    assert job.list_steps()
+    assert not list_findings(job)
 
 
 def test_final_update_keeps_the_previous_version(tmp_path: Path) -> None:
