@@ -232,7 +232,8 @@ def _check_publication(world: World) -> Notice | None:
     if publication.omitted_files:
         return Notice(
             f"The plain results lack {format_count(publication.omitted_files, 'file')}, such as"
-            f" {publication.omitted_example}. There are too many files, or their names are invalid or in use."
+            f" {publication.omitted_example}. The limit is 10,000 files, and each needs a valid name that"
+            " is not in use."
         )
     return None
 
