@@ -25,6 +25,8 @@ MIN_ACCESS_KEY_ID_CHARACTERS = 16
 REPORT_TEXT_FIELDS = frozenset(
     {
         "obstacle",
+        "omitted_example",
+        "unprotected_save",
         "directory",
         "source_line",
         "out_of_memory",
