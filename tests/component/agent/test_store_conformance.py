@@ -168,7 +168,9 @@ def test_large_results_do_not_pass_through_the_pod(run: Run, monkeypatch: pytest
         for name in ("copy_object", "upload_part_copy"):
             monkeypatch.setattr(run.store._uploader, name, refuse)
     elif not can_copy:
-        monkeypatch.delattr("os.copy_file_range")
+        monkeypatch.delattr("os.copy_file_range", raising=False)
+    elif not isinstance(run.store, S3Store):
+        can_copy = hasattr(os, "copy_file_range")  # The Python of conda-forge is built for a C library without it.
     writer = copy.copy(run.store)
     writer._pool = TransferPool(2)
     Publisher(run.open("job"), writer, run.prefix, "job", lambda: None).publish()
