@@ -179,7 +179,9 @@ async def test_file_that_a_dead_rank_has_left_is_not_taken_while_others_run(job:
     send_command(job.pods[0], "os.write(os.open(root / 'ckpt.bin', os.O_WRONLY | os.O_TRUNC), b'torn'); os._exit(1)")
     report = await job.server.wait_for_report(0, "the failure", lambda r: r.failure is not None)
     await job.server.wait_for_report(0, "several scans", lambda r: r.sequence > report.sequence + 8)
-    assert await job.stop_ranks() == {CheckpointId(1, 1)}
+    assert "found checkpoint 2.a1" not in job.pods[0].log
+    # Nothing declares the file a save, so it stays as it would on a volume once all ranks have ended.
+    assert await job.stop_ranks() == {CheckpointId(2, 1)}
 
 
 async def test_restart_before_the_first_checkpoint_moves_only_the_unfinished_save(job: Job) -> None:
