@@ -101,7 +101,10 @@ class Job:
         return set.intersection(*(set(report.local_checkpoints) for report in reports))
 
     async def start(
-        self, restore: CheckpointId | None = None, keep_last: int = 3, abandoned: tuple[CheckpointId, ...] = ()
+        self,
+        restore: CheckpointId | None = None,
+        keep_last: int | None = None,
+        abandoned: tuple[CheckpointId, ...] = (),
     ) -> None:
         link = attempt_link(len(self.lineage) + 1, restore.attempt if restore else None, restore)
         self.lineage += (link,)
@@ -114,7 +117,9 @@ class Job:
                 lineage=self.lineage,
                 parent=link.parent,
                 path_key=self.path_key,
-                keep=RetentionPolicy(last=keep_last, pins=PinOrders(abandoned=abandoned)),
+                keep=RetentionPolicy(
+                    last=keep_last or 3, follows_script=keep_last is None, pins=PinOrders(abandoned=abandoned)
+                ),
             )
             await self.server.send_directive(pod.incarnation, directive)
 

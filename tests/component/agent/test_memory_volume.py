@@ -97,7 +97,7 @@ def test_previous_snapshot_survives_a_kill_during_any_write(volume: Path) -> Non
         assert stored[0].step == newer, f"killed at point {point}"
         for checkpoint in stored:
             open_verified(rank_tier, checkpoint)[0].close()
-    assert point == 2 * (2 + CHUNKS + 2), "each chunk is a write, with two before them and two after them"
+    assert point == 2 * (2 + CHUNKS + 3), "each chunk is a write, with two before them and three after them"
     assert [checkpoint.step for checkpoint in list_snapshots({0: rank_tier})] == [torn, newer]
 
 
