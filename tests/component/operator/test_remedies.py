@@ -73,6 +73,7 @@ VALUES: Json = {
     "elastic.minNodes": [1],
     "env": [[{"name": "A", "value": "b"}]],
     "resources": [{"requests": {"cpu": "2"}}],
+    "resources.requests": [{"cpu": "2"}],
     "training.accumulation.prometheus": [{"url": "http://other", "utilization": "a", "freeMemory": "b"}],
     "training.data.sources": [[{"path": "/other"}]],
     "training.linearPrecision": [{"fp32": ["lm_head"]}],
