@@ -291,9 +291,14 @@ class Preparation:
         )
         updates = {}
         for slot, location in zip(slots, run_concurrently(read, slots), strict=True):
-            if location is not None and (location.part.nodes, location.part.world_size) == size:
-                fetcher.add_update(slot, location)
-                updates[slot] = location.part
+            if location is None or (location.part.nodes, location.part.world_size) != size:
+                continue
+            part = location.part
+            if saved is None and not part.has_directory and part.workspace != self.disk.workspace:
+                logger.warning("the files of %r are not restored, because the job works elsewhere now", part.workspace)
+                continue
+            fetcher.add_update(slot, location)
+            updates[slot] = part
         return updates
 
     def _merge_update(
