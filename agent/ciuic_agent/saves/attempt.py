@@ -143,6 +143,7 @@ class Attempt:
         self.update_at = time.monotonic() + UPDATE_SECONDS
         excess_steps = watcher.newest.excess_steps if watcher.newest else 0
         self.use = CheckpointUse(newest=self._describe_newest(), excess_steps=excess_steps)
+        self._has_early_update = False
         self.has_left_nothing = False
         self.mapped: set[str] = set()
         """The files that the final update must upload even if they seem unchanged."""
@@ -266,8 +267,12 @@ class Attempt:
             watcher.repeated_steps = self._resume.count_repeated_steps(processes)
         if self._config.store is None:
             return
-        if is_last:
+        # The grace period may end before the wait for a lost pod does, so the files are stored once in advance.
+        waits_for_lost_pod = watcher.ending is not None and self._measure_silence() > PEER_WAIT_SECONDS
+        if is_last or (waits_for_lost_pod and not self._has_early_update):
+            self._has_early_update = True
             self.describe_final_update()
+            self._on_work()
         elif self.update is None and time.monotonic() >= self.update_at:
             self.update = watcher.describe_update()
             self.update_at = time.monotonic() + UPDATE_SECONDS

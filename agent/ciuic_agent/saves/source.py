@@ -436,9 +436,10 @@ class ScriptSource(CheckpointSource):
             if final:
                 self._missing.append(final.get_path(str(error)))
                 files = {name: entry for name, entry in final.files.items() if name != str(error)}
-                attempt.final_update = replace(final, files=files)
+                if attempt.final_update is final:
+                    attempt.final_update = replace(final, files=files)
                 return True
-        if final:
+        if final and attempt.final_update is final:
             attempt.final_update = None
         pause_seconds = max(UPDATE_SECONDS, UPDATE_PAUSE_FACTOR * (time.monotonic() - started_at))
         attempt.update_at = time.monotonic() + pause_seconds
