@@ -151,14 +151,13 @@ async def test_last_version_has_the_files_of_all_attempts_but_no_inputs(job: Job
     assert "manifests/5.a2.json" in job.s3.objects()
 
 
-@pytest.mark.parametrize(("ending", "directory"), [("failure", ""), ("deletion", None)])
-async def test_outputs_are_uploaded_before_the_pod_ends(
-    job: Job, image: Image, ending: str, directory: str | None
-) -> None:
+@pytest.mark.parametrize("ending", ["failure", "deletion"])
+async def test_outputs_are_uploaded_before_the_pod_ends(job: Job, image: Image, ending: str) -> None:
+    """Pod 0 never answers, and the wait for it is as long as the grace period."""
     last_line = "raise SystemExit(1)" if ending == "failure" else "time.sleep(600)"
     job.pack({"train.py": f"import time\nopen('partial.txt', 'w').close()\nprint('written')\n{last_line}\n"})
     job.upload()
-    pod = job.create_pod(image, checkpoint_directory=directory, nodes=2)
+    pod = job.create_pod(image, nodes=2)
     await job.start(pod, 1, slot=1)
     await pod.wait_for_log("written")
     process = pod.process
@@ -243,7 +242,7 @@ def test_pod_that_loses_the_race_installs_the_recorded_versions(
 
 
 @pytest.mark.parametrize("prefork", [True])
-async def test_restart_is_warm_unless_the_code_had_to_be_restored(job: Job, image: Image) -> None:
+async def test_restart_is_warm_unless_the_code_has_changed(job: Job, image: Image) -> None:
     script = (
         "import os, time, helper, settings\nfrom ciuic import progress\nprogress.step(1)\n"
         "print('attempt', os.environ['CIUIC_ATTEMPT'], 'reads', settings.RATE)\ntime.sleep(600)\n"
@@ -257,5 +256,5 @@ async def test_restart_is_warm_unless_the_code_had_to_be_restored(job: Job, imag
         ready = await quiesce(job.server, pod, attempt)
         assert ready.fork_point is not None and (ready.fork_point.obstacle is None) == is_warm
         await job.server.send_directive(0, start_directive(attempt, ready.rendezvous, is_warm=is_warm))
-        await pod.wait_for_log(f"attempt {attempt} reads 0.1")
+        await pod.wait_for_log(f"attempt {attempt} reads {0.25 if attempt == 3 else 0.1}")
     assert pod.log.count("installing requirements.txt") == 1
