@@ -54,7 +54,9 @@ import itertools, os, sys, time
 import ciuic.progress
 with open(sys.argv[1], "a") as log:
     print(ciuic.__file__, file=log)
-for step in itertools.count(1000 * int(os.environ["CIUIC_ATTEMPT"])):
+first_step = 1000 * int(os.environ["CIUIC_ATTEMPT"])
+ciuic.progress.restored(first_step)  # A later start is progress, so no restart backs off.
+for step in itertools.count(first_step + 1):
     time.sleep(0.2)
     ciuic.progress.step(step)
 """
