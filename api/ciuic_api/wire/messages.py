@@ -406,7 +406,7 @@ class Publication(Message, frozen=True, kw_only=True):
     idle_seconds: Seconds = 0.0
     """The time since the copy last advanced."""
     uri: Sentence = ""
-    """Where the results are. It is empty if there are none."""
+    """The address of the published results. It is empty if there are none."""
     error: Sentence = ""
     omitted_save_bytes: Int64 = 0
     """The size of the newest save if it was too large."""
