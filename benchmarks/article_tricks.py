@@ -19,7 +19,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks import ranks
-from ciuic_agent.ranks.processes import PR_SET_THP_DISABLE, prctl
+from ciuic_agent.prctl import PR_SET_THP_DISABLE, prctl
 from ciuic_store.backends.s3 import S3Store
 from tests.support import benchmark_report, corpus
 from tests.support.processes.ranks import fork_server, job

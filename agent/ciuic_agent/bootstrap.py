@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR
-from ciuic_agent import log
+from ciuic_agent import log, prctl
 from ciuic_agent.ranks import processes
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.ranks.parents import Standby
@@ -69,9 +69,9 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
 
 def _configure_process(config: agent_config.AgentConfig) -> None:
     """Adopt orphaned processes, and apply the settings that the ranks inherit from the agent."""
-    processes.become_subreaper()
+    prctl.become_subreaper()
     if config.disable_transparent_huge_pages:
-        processes.disable_transparent_huge_pages()
+        prctl.disable_transparent_huge_pages()
     if config.rdma:
         _, hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)
         resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard_limit, hard_limit))

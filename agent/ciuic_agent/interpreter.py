@@ -6,6 +6,7 @@ It belongs to the job's image and differs from the agent's own interpreter.
 import os
 import re
 import shutil
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -18,8 +19,10 @@ TRAINER_PYTHON = "/opt/ciuic/venv/bin/python"
 _ELF_MAGIC = b"\x7fELF"
 
 
-def find_trainer_python(environ: Mapping[str, str]) -> str:
+def find_trainer_python(config: AgentConfig, environ: Mapping[str, str]) -> str:
     """Return the interpreter for the built-in trainer: the trainer image's, or else the one on the container's PATH."""
+    if config.is_guest:
+        return sys.executable
     return shutil.which(TRAINER_PYTHON) or shutil.which("python", path=environ.get("PATH", os.defpath)) or "python3"
 
 

@@ -54,7 +54,7 @@ class _Interpreter(msgspec.Struct):
 def find_rank_python(config: AgentConfig, environ: Mapping[str, str]) -> str | None:
     """Return the Python that most likely runs the ranks, or None if the image has none."""
     if not config.command:
-        return find_trainer_python(environ)
+        return find_trainer_python(config, environ)
     path = environ.get("PATH", os.defpath)
     program = shutil.which(config.command[0], path=path)
     if program is not None:

@@ -113,7 +113,7 @@ class Launcher:
         self._environ = environ
         self.memory_dir = memory_dir
         """The directory of the memory tier, which holds the in-memory checkpoints."""
-        self.disk_dir = memory_dir.with_name(Path(DISK_PATH).name)
+        self.disk_dir = Path(environ.get("CIUIC_DISK_PATH") or memory_dir.with_name(Path(DISK_PATH).name))
         self.scratch_dir = scratch_dir
         self.caches = CacheVolume(config, environ)
         self.socket_path = scratch_dir / "messages.sock"
@@ -269,7 +269,7 @@ class Launcher:
         for port in random.sample(RENDEZVOUS_PORTS, MAX_PORT_TRIES):
             listener = socket.socket(family)
             try:
-                listener.bind(("", port))
+                listener.bind((self.address if self._config.is_guest else "", port))
                 listener.listen(LISTEN_BACKLOG)
             except OSError:
                 listener.close()
@@ -443,7 +443,7 @@ class Launcher:
     def _build_command(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         if self.command:
             return (*expand_command(self.command, environ), *self.expand_resume_args(environ))
-        return (find_trainer_python(self._environ), "-u", "-m", "ciuic_trainer")
+        return (find_trainer_python(self._config, self._environ), "-u", "-m", "ciuic_trainer")
 
     def expand_resume_args(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         if not self.has_resume_args:

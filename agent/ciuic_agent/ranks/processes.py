@@ -8,7 +8,6 @@ by `kubectl exec` are left alone, because their parent is outside the pod.
 """
 
 import asyncio
-import ctypes
 import enum
 import errno
 import logging
@@ -40,8 +39,6 @@ from ciuic_store.redaction import redact, redact_unfinished
 
 logger = logging.getLogger(__name__)
 
-PR_SET_CHILD_SUBREAPER = 36
-PR_SET_THP_DISABLE = 41
 MAX_RECENT_LINES = 200
 CURSOR_MOVEMENT = re.compile(r"\x1b\[\d*[A-K]")
 EOF_TIMEOUT_SECONDS = 0.3
@@ -53,23 +50,6 @@ LineCallback = Callable[[int, str, bool], None]
 """A callback that receives a rank, its output text, and whether that is a complete line or progress bar update."""
 Fork = Callable[[Sequence[int]], int | None]
 """A function that forks a rank with these descriptors and returns its PID, or None if it must be started by exec."""
-
-_libc = ctypes.CDLL(None, use_errno=True)
-
-
-def prctl(option: int, value: int) -> None:
-    if _libc.prctl(option, value, 0, 0, 0) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"prctl({option}): {os.strerror(number)}")
-
-
-def become_subreaper() -> None:
-    prctl(PR_SET_CHILD_SUBREAPER, 1)
-
-
-def disable_transparent_huge_pages() -> None:
-    """Disable transparent huge pages for this process and for every rank that it starts."""
-    prctl(PR_SET_THP_DISABLE, 1)
 
 
 @dataclass

@@ -334,7 +334,7 @@ def read_nccl_settings(environ: Mapping[str, str]) -> dict[str, str]:
 def _find_python(config: AgentConfig, environ: Mapping[str, str]) -> str:
     if config.command and is_python(config.command[0], environ.get("PATH", os.defpath)):
         return config.command[0]
-    return find_trainer_python(environ)
+    return find_trainer_python(config, environ)
 
 
 def _run_probe(python: str, devices: Collection[str], environ: Mapping[str, str]) -> dict[str, int]:

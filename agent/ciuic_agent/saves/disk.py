@@ -216,7 +216,7 @@ class Disk:
         return next((root for root in self.list_roots() if is_within(path, root)), None)
 
     def is_persistent(self, path: str) -> bool:
-        return is_within_any(path, self._config.persistent_paths)
+        return any(map(Path(path).is_relative_to, self._config.persistent_paths))
 
     def is_apart(self, path: str) -> bool:
         """Return whether a path is in the workspace, and that is on another disk than the checkpoint directory.

@@ -165,6 +165,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     grace_seconds: int = 30
     chaos: bool = False
     """Whether fault injection is allowed in this pod."""
+    is_guest: bool = False
+    """Whether the agent shares a machine with other programs, instead of owning a container."""
 
     @property
     def capabilities(self) -> Capabilities:

@@ -28,9 +28,9 @@ AGENT_LOCK = ROOT / "requirements/agent.txt"
 DEBIAN_PACKAGES = ("python3", "libstdc++6")
 START = """
 import platform, runpy
-from ciuic_agent.ranks import processes
+from ciuic_agent import prctl
 print("machine:", platform.machine())
-processes.become_subreaper = lambda: None  # QEMU refuses this system call.
+prctl.become_subreaper = lambda: None  # QEMU refuses this system call.
 runpy.run_module("ciuic_agent", run_name="__main__")
 """
 

@@ -1,0 +1,68 @@
+"""Finds the job's GPUs. NVML lists all GPUs of a machine or of a privileged pod, whichever of them CUDA may use."""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import pynvml
+from pynvml import NVMLError
+
+
+class Gpu(NamedTuple):
+    """A GPU or a MIG instance. What the driver does not report is empty or 0."""
+
+    number: int
+    """The index of the physical GPU in NVML and nvidia-smi."""
+    name: str
+    uuid: str
+    memory_bytes: int
+
+
+def read_driver_version() -> str:
+    """Return the version of the NVIDIA driver, or an empty string without one."""
+    with suppress(NVMLError):
+        pynvml.nvmlInit()
+        return str(pynvml.nvmlSystemGetDriverVersion())
+    return ""
+
+
+def list_visible_gpus(environ: Mapping[str, str]) -> list[Gpu]:
+    """Return the GPUs that an environment selects, in its order. Without a driver, there are none."""
+    try:
+        pynvml.nvmlInit()
+        count = pynvml.nvmlDeviceGetCount()
+    except NVMLError:
+        return []
+    gpus = [_describe_gpu(number, pynvml.nvmlDeviceGetHandleByIndex, number) for number in range(count)]
+    if "CUDA_VISIBLE_DEVICES" in environ:
+        return _select_gpus(gpus, environ["CUDA_VISIBLE_DEVICES"].split(","))
+    assigned = environ.get("NVIDIA_VISIBLE_DEVICES", "all").split(",")
+    if len(assigned) < count:  # Otherwise, the container runtime has hidden the other GPUs and renumbered these.
+        return sorted(_select_gpus(gpus, assigned)) or gpus
+    return gpus
+
+
+def _select_gpus(gpus: list[Gpu], entries: list[str]) -> list[Gpu]:
+    """Look up indexes and UUIDs. Like CUDA, accept the beginning of a UUID and stop at the first invalid entry."""
+    selected = []
+    for entry in map(str.strip, entries):
+        matches = [gpu for gpu in gpus if entry == str(gpu.number) or (entry and gpu.uuid.startswith(entry))]
+        if entry.startswith("MIG-"):
+            with suppress(NVMLError):
+                parent = pynvml.nvmlDeviceGetDeviceHandleFromMigDeviceHandle(pynvml.nvmlDeviceGetHandleByUUID(entry))
+                matches = [_describe_gpu(pynvml.nvmlDeviceGetIndex(parent), pynvml.nvmlDeviceGetHandleByUUID, entry)]
+        if len(matches) != 1:
+            break
+        selected += matches
+    return selected
+
+
+def _describe_gpu(number: int, open_device: Callable[[Any], Any], key: int | str) -> Gpu:
+    name = uuid = ""
+    memory_bytes = 0
+    with suppress(NVMLError):
+        device = open_device(key)
+        uuid = pynvml.nvmlDeviceGetUUID(device)
+        name = pynvml.nvmlDeviceGetName(device)
+        memory_bytes = pynvml.nvmlDeviceGetMemoryInfo(device).total
+    return Gpu(number, name, uuid, memory_bytes)
