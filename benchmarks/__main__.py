@@ -29,6 +29,7 @@ BENCHMARKS = {
         "compatibility.__main__", "Real frameworks through four faults; needs root", measures_time=False
     ),
     "hook-overhead": Benchmark("hook_overhead", "The CPU time that the startup hook adds"),
+    "local-overhead": Benchmark("local_overhead", "The start and the steps of a local run compared with torchrun"),
     "fine-tuning": Benchmark("fine_tuning", "The steps, losses and time of a fine-tune compared with TRL"),
     "save-pauses": Benchmark("save_pauses", "A pooled automatic save compared with an ordinary one"),
     "save-planning": Benchmark(

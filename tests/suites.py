@@ -23,6 +23,7 @@ STORIES = tuple(
         "trainer_resume",
     )
 )
+STORIES += ("tests/component/local/test_command.py::test_run_survives_a_kill_and_continues_after_ctrl_c",)
 """Only these tests of the quick suite may start a server, an agent or a rank."""
 QUICK_COMPONENT_MODULES = (
     "tests/component/agent/test_store_conformance.py",

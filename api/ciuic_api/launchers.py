@@ -2,7 +2,7 @@
 
 import enum
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import dropwhile, pairwise, takewhile
 
 
@@ -129,3 +129,16 @@ def _is_wrapper(word: str) -> bool:
 
 def _get_basename(path: str) -> str:
     return path.rpartition("/")[2]
+
+
+_REFERENCE = re.compile(r"\$\$|\$\(([^)]*)\)")
+
+
+def expand_command(command: Sequence[str], environ: Mapping[str, str]) -> tuple[str, ...]:
+    """Replace `$(NAME)` as Kubernetes does: `$$` becomes `$`, and a reference to an unset variable is left
+    unchanged."""
+
+    def replace(match: re.Match[str]) -> str:
+        return "$" if match[1] is None else environ.get(match[1], match[0])
+
+    return tuple(_REFERENCE.sub(replace, word) for word in command)

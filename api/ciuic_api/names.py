@@ -93,6 +93,22 @@ RESERVED_ENV = (
 """The environment variables that the operator and the agent reserve. A job that sets one is rejected."""
 
 
+LOCAL_OPTION = " --local"
+LOCAL_COMMANDS = ("checkpoints", "diagnostics", "download", "logs", "restart", "status")
+"""The subcommands that may be suggested for a problem of a local run."""
+_PLUGIN_COMMAND = re.compile(r"kubectl deepseek ((?:checkpoints )?[a-z-]+)([^`\n\"&]*)")
+
+
+def localize_commands(text: str) -> str:
+    """Write the plugin's commands in a text as they are used for local runs."""
+
+    def rewrite(command: re.Match[str]) -> str:
+        arguments = re.sub(r" (-n local|--local)\b", "", command[2])
+        return f"deepseekjob {command[1]}{LOCAL_OPTION}{arguments}"
+
+    return _PLUGIN_COMMAND.sub(rewrite, text)
+
+
 def parse_node_names(text: str) -> tuple[str, ...]:
     """Split a comma-separated list of node names and remove duplicates. The names are not validated."""
     return tuple(dict.fromkeys(name for part in text.split(",") if (name := part.strip())))

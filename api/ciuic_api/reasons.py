@@ -19,7 +19,7 @@ import functools
 from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
 
-from .names import LABEL_JOB
+from .names import LABEL_JOB, LOCAL_COMMANDS, LOCAL_OPTION, localize_commands
 
 
 class Text(NamedTuple):
@@ -1383,4 +1383,6 @@ def suggest_command(
         template = _PODS
     # The namespace is always explicit, because the reader's current one may differ.
     command = template.format(n=f"-n {namespace}", job=job, node=node, rank="all" if rank is None else rank)
+    if options == LOCAL_OPTION:
+        return localize_commands(command) if template.split()[2] in LOCAL_COMMANDS else None
     return " && ".join(f"{part}{options}" for part in command.split(" && "))

@@ -1,4 +1,4 @@
-"""The entry point of `kubectl deepseek`. It registers the subcommands and prints their errors."""
+"""The entry point of `deepseekjob` and `kubectl deepseek`. It registers the subcommands and prints their errors."""
 
 import sys
 from io import TextIOWrapper
@@ -29,7 +29,7 @@ from .commands import (
 from .commands.options import Context, Kubeconfig, Namespace, expand_option_groups
 from .common.console import print_error, show_notices
 from .completion import complete
-from .views.help_pages import MainPage, RunPage, complete_help_pages
+from .views.help_pages import PROGRAM, MainPage, RunPage, complete_help_pages
 
 app = typer.Typer(
     name="kubectl-deepseek",
@@ -94,7 +94,7 @@ def main() -> None:
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")  # The terminal's encoding may lack some characters.
     try:
-        app(prog_name="kubectl deepseek")
+        app(prog_name=PROGRAM)
     except ClientError as error:
         print_error(str(error))
         sys.exit(1)

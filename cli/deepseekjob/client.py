@@ -4,6 +4,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from deepseekjob.cluster import kube
+from deepseekjob.cluster.machine import Machine, find_root
 from deepseekjob.cluster.store import build_store_settings
 from deepseekjob.errors import ClientError
 from deepseekjob.job import Job
@@ -29,7 +30,12 @@ class Client:
     """
 
     def __init__(
-        self, namespace: str | None = None, *, context: str | None = None, kubeconfig: str | Path | None = None
+        self,
+        namespace: str | None = None,
+        *,
+        context: str | None = None,
+        kubeconfig: str | Path | None = None,
+        local: bool = False,
     ) -> None:
         """Read the kubeconfig, as kubectl does. No request is sent yet.
 
@@ -38,11 +44,13 @@ class Client:
             context: The name of a context in the kubeconfig. The default is the current context.
             kubeconfig: The path of the kubeconfig. The default is the variable KUBECONFIG, then ~/.kube/config, and
                 then the service account of the pod in which the program runs.
+            local: If true, the client finds the runs of `deepseekjob run --local` instead. It cannot start one.
 
         Raises:
             ClientError: There is no usable kubeconfig.
         """
-        self.cluster = kube.connect(Path(kubeconfig) if kubeconfig else None, context, namespace)
+        path = Path(kubeconfig) if kubeconfig else None
+        self.cluster = Machine(find_root()) if local else kube.connect(path, context, namespace)
         self._requested_namespace = namespace
 
     def run(self, task: Task) -> Job:

@@ -9,8 +9,9 @@ import pytest
 import yaml
 
 from ciuic.protocol.accelerators import VENDORS
-from ciuic_agent.ranks.launch import build_accelerator_variables, expand_command
+from ciuic_agent.ranks.launch import build_accelerator_variables
 from ciuic_api import API_VERSION, KIND, names
+from ciuic_api.launchers import expand_command
 from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.settings import HugePages, RdmaMode

@@ -177,6 +177,13 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
+def find_store_directory(store_path: str) -> str | None:
+    """Return the directory to which the keys of a store are relative, or None for a bucket."""
+    if store_path.startswith("/"):  # Only a local run can have such a path.
+        return "/"
+    return STORE_VOLUME_PATH if store_path.startswith("pvc://") else None
+
+
 def get_code_key(prefix: str, digest: str, suffix: str = "tar.gz") -> str:
     """Return the key of a code snapshot, or of a record about it, in the run with this prefix."""
     return f"{prefix}/code/{digest.removeprefix('sha256:')}.{suffix}"

@@ -6,6 +6,7 @@ import re
 import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -34,7 +35,7 @@ from deepseekjob.errors import ClientError
 
 from .options import ClusterOptions, JobName, Output, RunOptions, format_options
 
-MODEL_EXPORT_COMMAND = ("ciuic-export",)
+MODEL_EXPORT_COMMAND = ("python", "-m", "ciuic_trainer.commands.export")
 EXPORT_MOUNT_PATH = "/ciuic-export"
 MAX_PIN_DAYS = 3650
 POLL_SECONDS = 0.5
@@ -146,7 +147,10 @@ def verify_checkpoints(
 def export_checkpoint(
     name: JobName,
     destination: Annotated[
-        str, typer.Argument(help="pvc://CLAIM/DIRECTORY or s3://BUCKET/PREFIX. It must not exist yet.")
+        str,
+        typer.Argument(
+            help="pvc://CLAIM/DIRECTORY, s3://BUCKET/PREFIX or, with --local, a path. It must not exist yet."
+        ),
     ],
     step: Step = None,
     dtype: Annotated[
@@ -174,7 +178,9 @@ def export_checkpoint(
 ) -> None:
     """Export a checkpoint as a Hugging Face model or, for a custom script, as the files that it saved."""
     volume, _, directory = destination.partition("://")[2].partition("/")
-    if not re.fullmatch(CHECKPOINT_URI_PATTERN, destination) or not is_plain_path(directory.rstrip("/")):
+    if cluster_options.local and "://" not in destination:
+        destination = str(Path(destination).absolute())
+    elif not re.fullmatch(CHECKPOINT_URI_PATTERN, destination) or not is_plain_path(directory.rstrip("/")):
         raise ClientError(f"the destination is {destination!r}; use pvc://CLAIM/DIRECTORY or s3://BUCKET/PREFIX")
     requested = parse_checkpoint(step)
     arguments = [destination, f"--checkpoint={requested}"]
@@ -195,7 +201,8 @@ def export_checkpoint(
     program: tuple[str, ...] = (*STORE_COMMAND, "export")
     if manifest.compatibility_key:  # Only the built-in trainer has one.
         program = MODEL_EXPORT_COMMAND
-        image = image or read_published(cluster, names.ANNOTATION_TRAINER_IMAGE)
+        if not cluster.is_local:
+            image = image or read_published(cluster, names.ANNOTATION_TRAINER_IMAGE)
     elif model_options or image:
         raise ClientError(
             "a custom script's files are exported unchanged; remove --dtype, --data, --pretrained, --adapter,"

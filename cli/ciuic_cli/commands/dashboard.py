@@ -39,7 +39,7 @@ def serve_dashboard(
     from ciuic_cli.dashboard.server import Dashboard, start_server  # Importing aiohttp would slow down other commands.
 
     cluster = cluster_options.connect()
-    settings = build_store_settings(store, store_secret, store_endpoint)
+    settings = build_store_settings(store, store_secret, store_endpoint, is_local=cluster_options.local)
     route = "/" if name is None else _find_route(cluster, name, settings)
     dashboard = Dashboard(cluster, all_namespaces, route, settings)
 

@@ -94,6 +94,9 @@ def _delete_job(cluster: Cluster, body: Json) -> None:
     location = RunLocation.from_job(body)
     Job(cluster, name).delete()
     out.print(f"Deleted job {name}.")
+    if location is None and cluster.is_local:
+        out.print("Its log is deleted too. The files that its command has written are kept.")
+        return
     if location is None:
         out.print("It had no store, so its log and the files in its pods are deleted too.")
         return

@@ -10,6 +10,7 @@ from ciuic.protocol.units import format_bytes
 from ciuic_api.plurals import format_count
 from ciuic_cli.common.console import err, print_result
 from deepseekjob import Job
+from deepseekjob.cluster.location import RunLocation
 
 from .options import ClusterOptions, JobName, RunOptions
 
@@ -42,6 +43,10 @@ def download_results(
     continues it.
     """
     job = Job(cluster_options.connect(), name, run_options.build_settings())
+    body = job.cluster.find_job(name) if job.cluster.is_local else None
+    if body is not None and RunLocation.from_job(body) is None and destination is None:
+        print_result(f"There is nothing to download: the files of run {name} are where its command has written them.")
+        return
     columns = (progress.BarColumn(), progress.DownloadColumn(binary_units=True), progress.TransferSpeedColumn())
     with progress.Progress(
         *columns, progress.TimeRemainingColumn(), console=err, transient=True, disable=not err.is_terminal

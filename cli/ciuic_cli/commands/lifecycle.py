@@ -129,11 +129,14 @@ def _report_stop(job: Job, status: JobSummary) -> None:
         return
     position = f" at step {status.step:,}" if status.step else ""
     print_result(f"Stopped {job.name}{position}. {describe_saved(status)}")
-    print_hint(f"To continue:  {job.format_command('resume')}")
+    resume = "repeat its `deepseekjob run --local` command" if job.cluster.is_local else job.format_command("resume")
+    print_hint(f"To continue:  {resume}")
     print_hint(f"To remove it:  {job.format_command('delete')}")
 
 
 def describe_saved(job: JobSummary) -> str:
+    if not job.capabilities.has_store and job.last_checkpoint is not None:
+        return f"Its newest checkpoint is {job.last_checkpoint.step:,}, where its command has saved it."
     if job.last_committed is None:
         return "No checkpoint of it is known to be in the store."
     return f"Its newest known checkpoint in the store is from step {job.last_committed.step:,}."

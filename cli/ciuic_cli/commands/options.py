@@ -13,12 +13,13 @@ from typing import Annotated
 
 import typer
 
-from ciuic_cli.common.console import print_error, print_hint
+from ciuic_cli.common.console import is_local, print_error, print_hint
 from ciuic_cli.common.output import OutputFormat
 from deepseekjob import Client, Job
 from deepseekjob.cluster import kube
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
+from deepseekjob.cluster.machine import Machine, find_root
 from deepseekjob.cluster.store import build_store_settings, locate_run
 from deepseekjob.errors import ClientError
 
@@ -33,7 +34,9 @@ Output = Annotated[OutputFormat, typer.Option("--output", "-o", help="Output for
 StorePath = Annotated[
     str | None,
     typer.Option(
-        "--store", help="s3://BUCKET/PREFIX or pvc://CLAIM/PREFIX (default: the job's or the namespace's store)."
+        "--store",
+        help="s3://BUCKET/PREFIX, pvc://CLAIM/PREFIX or, with --local, a directory (default: the job's or the"
+        " namespace's store).",
     ),
 ]
 StoreSecret = Annotated[
@@ -52,12 +55,20 @@ class ClusterOptions:
     namespace: Namespace = None
     context: Context = None
     kubeconfig: Kubeconfig = None
+    local: Annotated[bool, typer.Option("--local", help="Use this machine instead of a cluster.")] = False
+
+    def __post_init__(self) -> None:
+        is_local.set(self.local)
+        if self.local and (self.namespace or self.context or self.kubeconfig):
+            raise ClientError("--local uses no cluster; remove --namespace, --context and --kubeconfig")
 
     def connect(self) -> Cluster:
+        if self.local:
+            return Machine(find_root())
         return kube.connect(self.kubeconfig, self.context, self.namespace)
 
     def create_client(self) -> Client:
-        return Client(self.namespace, context=self.context, kubeconfig=self.kubeconfig)
+        return Client(self.namespace, context=self.context, kubeconfig=self.kubeconfig, local=self.local)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,7 +81,9 @@ class RunOptions:
     store_endpoint: StoreEndpoint = None
 
     def build_settings(self) -> Json:
-        return build_store_settings(self.store_path, self.store_secret, self.store_endpoint, self.run)
+        return build_store_settings(
+            self.store_path, self.store_secret, self.store_endpoint, self.run, is_local=is_local.get()
+        )
 
     def locate(self, cluster: Cluster, name: str) -> RunLocation:
         return locate_run(cluster, name, self.build_settings())
@@ -111,7 +124,7 @@ def select_jobs(client: Client, names: Sequence[str] | None, selector: str) -> l
         return jobs
     raise ClientError(
         f"no job in namespace {client.cluster.namespace} matches {selector};"
-        " `kubectl get dsj --show-labels` lists the labels"
+        " `kubectl deepseek list -o yaml` shows the labels"
     )
 
 
@@ -134,6 +147,8 @@ def apply_to_jobs(jobs: Sequence[Job], action: Callable[[Job], object]) -> list[
 
 
 def describe_scope(cluster: Cluster, all_namespaces: bool) -> str:
+    if isinstance(cluster, Machine):
+        return str(cluster.root)
     return "any namespace" if all_namespaces else f"namespace {cluster.namespace}"
 
 

@@ -24,6 +24,7 @@ from ciuic_cli.views.status import render_job
 from deepseekjob import Job, Task
 from deepseekjob.cluster.job_summary import JobSummary, may_have_outputs
 from deepseekjob.cluster.liveness import OperatorMonitor, warn_unless_operator_runs
+from deepseekjob.cluster.machine import Machine, find_root, require_linux
 from deepseekjob.errors import ClientError, NotFoundError
 from deepseekjob.project.launch import JobPlan
 from deepseekjob.project.values import describe_variable, parse_gpus
@@ -129,6 +130,9 @@ def run_project(
     file: Annotated[
         Path | None, typer.Option("--file", "-f", help="Job file, or - for standard input. Options override it.")
     ] = None,
+    alerts: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="With --local, chart values that list alerts.receivers.")
+    ] = None,
     force_conflicts: Annotated[
         bool, typer.Option("--force-conflicts", help="Let the job file overwrite fields that another client has set.")
     ] = False,
@@ -147,6 +151,9 @@ def run_project(
     file is applied under its own name, which updates an existing job and retries a failed one.
 
     Prints the log, and exits with code 0 if the job completes. Ctrl+C detaches, and the job continues.
+
+    With --local, the job runs on this machine, in the foreground and without an upload. Ctrl+C then saves and stops it,
+    and the same command continues it.
     """
     if output is not OutputFormat.TABLE and not dry_run:
         raise ClientError(f"-o {output} prints the job instead of running it; add --dry-run")
@@ -181,6 +188,12 @@ def run_project(
         store_endpoint=store_endpoint,
         force_conflicts=force_conflicts,
     )
+    if cluster_options.local:
+        if detach:
+            raise ClientError("--local runs in the foreground; instead of --detach, use `nohup COMMAND &` or tmux")
+        raise typer.Exit(_run_locally(task, alerts, output if dry_run else None))
+    if alerts is not None:
+        raise ClientError("--alerts needs --local; in a cluster, the chart value alerts.receivers lists the receivers")
     client = cluster_options.create_client()
     with client.plan(task) as plans:
         if dry_run:
@@ -195,6 +208,21 @@ def run_project(
     for job in jobs:
         print(job.name)
         _print_commands(job, DETACHED_COMMANDS)
+
+
+def _run_locally(task: Task, alerts: Path | None, dry_run_format: OutputFormat | None) -> int:
+    require_linux()
+    from ciuic_cli.local.foreground import run_in_foreground  # Importing the planner would slow down other commands.
+    from ciuic_cli.local.manifest import build_local_job
+
+    machine = Machine(find_root())
+    job = build_local_job(task, machine.root)
+    if dry_run_format is None:
+        return run_in_foreground(machine, job, alerts, is_resume_forced=task.resume is not None)
+    if dry_run_format is not OutputFormat.TABLE:
+        print_data(job.body, dry_run_format)
+    print_hint(f"Would run {job.body['metadata']['name']} on this machine.")
+    return 0
 
 
 def _parse_variables(option: str, arguments: Sequence[str]) -> dict[str, str]:

@@ -1,7 +1,10 @@
 """The `selftest` subcommand, which checks training and recovery with a small job."""
 
 import secrets
+import shutil
+import tempfile
 from collections import Counter
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -15,11 +18,12 @@ from ciuic_api.names import default_run
 from ciuic_api.schema import without_nulls
 from ciuic_api.spec.job import Accelerator
 from ciuic_api.spec.job_class import apply_class, pin_class
-from ciuic_cli.common.console import out, print_hint, print_warning
+from ciuic_cli.common.console import out, print_hint, print_line, print_warning
 from ciuic_cli.selftest.checks import CheckResult, Result, SelfTest
 from ciuic_cli.selftest.job import build_job
 from deepseekjob.cluster import kube
 from deepseekjob.cluster.liveness import warn_unless_operator_runs
+from deepseekjob.cluster.machine import ROOT_ENV, require_linux
 from deepseekjob.errors import ApiRejectedError, ClientError
 from deepseekjob.manifests.rejections import explain_rejection
 from deepseekjob.manifests.validation import parse_submission, read_file
@@ -27,6 +31,7 @@ from deepseekjob.manifests.validation import parse_submission, read_file
 from .options import ClusterOptions, format_options
 
 STYLES = {CheckResult.PASS: "green", CheckResult.WARN: "yellow", CheckResult.FAIL: "bold red", CheckResult.SKIP: "dim"}
+REPORT_FILE = Path("deepseekjob-report.txt")
 DEADLINE_TIMEOUTS = 4
 """The test job ends by itself after this multiple of --timeout."""
 
@@ -56,8 +61,13 @@ def run_selftest(
 ) -> None:
     """Test the network, training and recovery with a small job.
 
-    Exits with code 1 if a check fails.
+    Exits with code 1 if a check fails. With --local, it tests this machine and writes deepseekjob-report.txt.
     """
+    if cluster_options.local:
+        if any((file, class_name, checkpoint_path, secret, endpoint, nodes, image)):
+            raise ClientError("--local takes only --ranks-per-node, --accelerator, --timeout and --keep")
+        _test_machine(accelerator, ranks_per_node or 1, timeout, keep=keep)
+        return
     template = _read_template(file) if file is not None else {}
     namespace = cluster_options.namespace or template.get("metadata", {}).get("namespace")
     cluster = replace(cluster_options, namespace=namespace).connect()
@@ -80,18 +90,48 @@ def run_selftest(
         cluster.apply(job)
     except ApiRejectedError as error:
         raise ClientError(explain_rejection(error, job)) from error
-    results: dict[str, Result] = {}
     try:
         warn_unless_operator_runs(cluster)
         print_hint(f"Created job {name} in namespace {cluster.namespace}. The test takes a few minutes.")
-        for check, result in SelfTest(cluster, job, timeout, lambda message: print_hint(f"  {message}")).run():
-            results[check] = result
-            print_hint(f"{check}: {result.outcome}")
+        results = _run_checks(SelfTest(cluster, job, timeout, lambda message: print_hint(f"  {message}")))
         _print_report(job, results)
     finally:
         _clean_up(cluster, job, keep)
     if results["preflight"].outcome is CheckResult.FAIL:
         print_hint("To change the test job, use --image, --nodes, --accelerator or --from.")
+    _check_results(results, keep=keep)
+
+
+def _test_machine(accelerator: Accelerator | None, ranks: int, timeout_seconds: int, *, keep: bool) -> None:
+    require_linux()
+    from ciuic_cli.local.selftest import LocalSelfTest  # Importing the planner would slow down other commands.
+
+    root = Path(tempfile.mkdtemp(prefix="deepseekjob-selftest-"))
+    print_hint("The test takes about two minutes.")
+    try:
+        with closing(LocalSelfTest(root, accelerator, ranks, timeout_seconds)) as test:
+            results = _run_checks(test)
+    finally:
+        if keep:
+            print_hint(f"To read the log:  {ROOT_ENV}={root} deepseekjob logs --local selftest")
+        else:
+            shutil.rmtree(root, ignore_errors=True)
+    report = test.format_report(results)
+    print_line(f"\n{report}")
+    REPORT_FILE.write_text(report)
+    print_hint(f"Wrote {REPORT_FILE}. If you have a GPU, please send it to us in a GPU report issue.")
+    _check_results(results, keep=keep)
+
+
+def _run_checks(test: SelfTest) -> dict[str, Result]:
+    results = {}
+    for check, result in test.run():
+        results[check] = result
+        print_hint(f"{check}: {result.outcome}")
+    return results
+
+
+def _check_results(results: dict[str, Result], *, keep: bool) -> None:
     if any(result.outcome is CheckResult.FAIL for result in results.values()):
         if keep:
             raise ClientError("the self-test failed")

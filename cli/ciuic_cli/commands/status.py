@@ -89,10 +89,10 @@ def show_status(
     if name is not None and all_namespaces:
         raise ClientError("a job name cannot be combined with --all-namespaces; use -n NAMESPACE")
     if watch and output is not OutputFormat.TABLE:
-        raise ClientError(f"--watch cannot be combined with -o {output}; run `kubectl get dsj --watch -o {output}`")
+        raise ClientError(f"--watch cannot be combined with -o {output}; remove one of them")
     if name is None:
         if watch:
-            raise ClientError("--watch needs a job name; to watch all jobs, run `kubectl get dsj --watch`")
+            raise ClientError("--watch needs a job name; to watch all jobs, run `kubectl deepseek dashboard`")
         list_jobs(output=output, all_namespaces=all_namespaces, cluster_options=cluster_options)
         return
     cluster = cluster_options.connect()

@@ -8,12 +8,14 @@ import logging
 import os
 import sys
 from collections.abc import Iterable
+from contextvars import ContextVar
 from typing import Any
 
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
 from rich.text import Text
 
+from ciuic_api.names import localize_commands
 from deepseekjob.notices import logger, remove_controls
 
 PIPE_WIDTH = 1000
@@ -41,6 +43,14 @@ out = create_console()
 err = create_console(stderr=True)
 
 
+is_local = ContextVar("is_local", default=False)
+"""Whether the current command is about local runs."""
+
+
+def adapt_commands(text: str) -> str:
+    return localize_commands(text) if is_local.get() else text
+
+
 def print_line(text: str) -> None:
     """Print a line to standard output at once, without a style and without wrapping it."""
     print(remove_controls(text), flush=True)
@@ -51,17 +61,17 @@ def print_result(text: str | Text) -> None:
     out.print(text, soft_wrap=True)
 
 
-def print_hint(text: str) -> None:
+def print_hint(text: str, style: str = "dim") -> None:
     """Print a hint to standard error without wrapping it, so that a command in it can be copied."""
-    err.print(Text(text, style="dim"), soft_wrap=True)
+    err.print(Text(adapt_commands(text), style=style), soft_wrap=True)
 
 
 def print_warning(text: str) -> None:
-    err.print(Text(f"warning: {text}", style="yellow"), soft_wrap=True)
+    err.print(Text(f"warning: {adapt_commands(text)}", style="yellow"), soft_wrap=True)
 
 
 def print_error(text: str) -> None:
-    err.print(Text.assemble(("error: ", "bold red"), text), soft_wrap=True)
+    err.print(Text.assemble(("error: ", "bold red"), adapt_commands(text)), soft_wrap=True)
 
 
 class _NoticePrinter(logging.Handler):

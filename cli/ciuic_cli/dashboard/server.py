@@ -14,6 +14,7 @@ import msgspec
 from aiohttp import web
 
 from ciuic_api.runtime.tasks import spawn
+from ciuic_cli.common.console import adapt_commands
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.liveness import check_operator
 from deepseekjob.errors import ApiRejectedError, ClientError, NotFoundError
@@ -147,7 +148,9 @@ class Dashboard:
                 return _build_error(502, "store", str(error))
             except ClientError as error:
                 return _build_error(502, "cluster", str(error))
-            return web.Response(body=msgspec.json.encode(result), content_type="application/json")
+            return web.Response(
+                text=adapt_commands(msgspec.json.encode(result).decode()), content_type="application/json"
+            )
 
         return handle
 
@@ -157,11 +160,11 @@ def _is_equal(given: str, secret: str) -> bool:
 
 
 def _build_error(status: int, kind: str, message: str) -> web.Response:
-    return web.json_response({"kind": kind, "message": message}, status=status)
+    return web.json_response({"kind": kind, "message": adapt_commands(message)}, status=status)
 
 
 def _make_file_handler(file: Path) -> Handler:
-    content = file.read_bytes()
+    content = adapt_commands(file.read_text(encoding="utf-8")).encode()
 
     async def handle(_request: web.Request) -> web.StreamResponse:
         return web.Response(body=content, content_type=CONTENT_TYPES[file.suffix], charset="utf-8")

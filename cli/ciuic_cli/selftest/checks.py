@@ -63,17 +63,8 @@ class SelfTest:
 
         After an error that leaves the job unusable, the rest are skipped.
         """
-        checks = {
-            "preflight": self._check_preflight,
-            "bandwidth": self._check_bandwidth,
-            "train": self._check_training,
-            "transport": self._check_transport,
-            "kill": self._check_kill,
-            "hang": self._check_hang,
-            "resume": self._check_resume,
-        }
         failed = ""
-        for name, check in checks.items():
+        for name, check in self._list_checks().items():
             if failed:
                 yield name, Result(CheckResult.SKIP, f"The {failed} check failed.")
                 continue
@@ -83,6 +74,17 @@ class SelfTest:
                 failed = name
                 result = Result(CheckResult.FAIL, str(error))
             yield name, result
+
+    def _list_checks(self) -> dict[str, Callable[[], Result]]:
+        return {
+            "preflight": self._check_preflight,
+            "bandwidth": self._check_bandwidth,
+            "train": self._check_training,
+            "transport": self._check_transport,
+            "kill": self._check_kill,
+            "hang": self._check_hang,
+            "resume": self._check_resume,
+        }
 
     def _check_preflight(self) -> Result:
         job = self._wait("the pods to start", lambda job: job.ranks_started and len(_list_pods(job)) == job.nodes)
@@ -158,12 +160,7 @@ class SelfTest:
 
     def _check_recovery(self, rank: int, signal: str, expected: Reason) -> Result:
         before = self._wait("all pods to run", lambda job: len(_list_pods(job)) == job.nodes)
-        pod = _list_pods(before)[rank // before.ranks_per_node]
-        progress_file = f"{SCRATCH_PATH}/attempt-{before.attempt}/progress-{rank:05d}"
-        command = (AGENT_PYTHON, "-c", SIGNAL_SCRIPT, progress_file, signal)
-        code, output = self._cluster.execute(pod.name, command, EXEC_TIMEOUT_SECONDS)
-        if code:
-            raise ClientError(f"Cannot send {signal} to rank {rank} in pod {pod.name}: {output}")
+        self._send_signal(before, rank, signal)
         self._injected_faults += 1
         step = self._wait_until_resumed(before)
         failure = unpack_status(self._job["status"])["failureHistory"][-1]
@@ -178,12 +175,25 @@ class SelfTest:
             f"{signal} to rank {rank} was reported as {expected}. Resumed from step {step} after {seconds} s.",
         )
 
+    def _send_signal(self, job: JobSummary, rank: int, name: str) -> None:
+        pod = _list_pods(job)[rank // job.ranks_per_node]
+        progress_file = f"{SCRATCH_PATH}/attempt-{job.attempt}/progress-{rank:05d}"
+        command = (AGENT_PYTHON, "-c", SIGNAL_SCRIPT, progress_file, name)
+        code, output = self._cluster.execute(pod.name, command, EXEC_TIMEOUT_SECONDS)
+        if code:
+            raise ClientError(f"Cannot send {name} to rank {rank} in pod {pod.name}: {output}")
+
+    def _resume(self) -> None:
+        self._cluster.suspend(self._job, False)
+
     def _check_resume(self) -> Result:
-        path = self._job["spec"]["checkpoint"]["path"]
         self._cluster.suspend(self._job, True)
         before = self._wait("the job to be suspended", lambda job: job.state == State.SUSPENDED)
-        self._cluster.suspend(self._job, False)
-        return Result(CheckResult.PASS, f"New pods resumed from step {self._wait_until_resumed(before)} in {path}.")
+        self._resume()
+        return Result(
+            CheckResult.PASS,
+            f"After a stop, the job resumed from step {self._wait_until_resumed(before)} in its store.",
+        )
 
     def _wait_until_resumed(self, before: JobSummary) -> int:
         """Wait until a later attempt has trained and saved, and return the step that it restored."""

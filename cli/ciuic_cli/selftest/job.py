@@ -54,6 +54,19 @@ def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int)
             "the self-test needs a checkpoint store; pass a job file that has one with --from, or pass"
             " --checkpoint-path s3://BUCKET/PREFIX --secret NAME, or --checkpoint-path pvc://CLAIM/PREFIX"
         )
+    spec["checkpoint"] = store
+    spec["preflight"] = {"benchmark": True, "maxReplacements": 0}
+    # These release the GPUs even if the command is killed before it can delete the job.
+    spec["runPolicy"] = {
+        "startupDeadlineSeconds": deadline_seconds,
+        "activeDeadlineSeconds": deadline_seconds,
+        "ttlSecondsAfterFinished": 86400,
+    }
+    return build_test_job({"name": name, "annotations": _select(annotations, (ANNOTATION_AVOID,))}, spec)
+
+
+def build_test_job(metadata: Json, spec: Json) -> Json:
+    """Return a job that trains the Tiny model until it is stopped, on the hardware that `spec` describes."""
     # A snapshot must outlive a heartbeat interval to appear in the status, and steps on GPUs are fast.
     snapshot_steps = 5 if spec.get("accelerator") == "cpu" else 50
     spec |= {
@@ -63,20 +76,11 @@ def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int)
             "learningRate": {"peak": 0.002},
             "snapshots": {"everySteps": snapshot_steps},
         },
-        "checkpoint": store,
         "alerts": [],  # Its failures are deliberate.
-        "preflight": {"benchmark": True, "maxReplacements": 0},
         "watchdog": {
             "timeouts": dict.fromkeys(("stepSeconds", "dataSeconds", "checkpointSeconds"), HANG_TIMEOUT_SECONDS),
         },
-        # These release the GPUs even if the command is killed before it can delete the job.
-        "runPolicy": {
-            "startupDeadlineSeconds": deadline_seconds,
-            "activeDeadlineSeconds": deadline_seconds,
-            "ttlSecondsAfterFinished": 86400,
-        },
     }
-    metadata = {"name": name, "annotations": _select(annotations, (ANNOTATION_AVOID,))}
     return {"apiVersion": API_VERSION, "kind": KIND, "metadata": metadata, "spec": spec}
 
 

@@ -3,13 +3,15 @@
 import copy
 import inspect
 import re
+import sys
+from pathlib import Path
 from typing import Any
 
 import typer
 from typer.core import TyperCommand, TyperGroup, TyperOption
 from typer.models import CommandInfo
 
-PROGRAM = "kubectl deepseek"
+PROGRAM = "deepseekjob" if Path(sys.argv[0]).name == "deepseekjob" else "kubectl deepseek"
 EVERYDAY_COMMANDS = ("run", "list", "status", "logs", "wait", "stop", "resume", "delete", "download", "dashboard")
 OTHER_COMMANDS = {
     "Find a problem": ("diagnostics", "exec", "doctor"),
@@ -69,6 +71,7 @@ EXAMPLES = {
     "": ("run --nodes 2 --gpus 8 -- torchrun train.py", "logs my-job --follow", "download my-job"),
     "run": (
         "run --nodes 2 --gpus 8 -- torchrun train.py --lr 3e-4",
+        "run --local -- torchrun --nproc-per-node 4 train.py",
         "run --gpus 0 --name my-job --detach -- python train.py",
         "run --secret HF_TOKEN --time 12h -l sweep=lr -- torchrun train.py",
         "run --resume my-job -- torchrun train.py",

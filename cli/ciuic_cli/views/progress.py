@@ -6,13 +6,17 @@ from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity
 from ciuic_api.status.job import State
 from ciuic_api.status.problems import Problem
+from ciuic_api.status.resume import CONTINUED
 from deepseekjob.cluster.job_summary import JobSummary
 
 
 class ProgressReporter:
     """Describes a job's state and its warnings, once for each change."""
 
-    def __init__(self, stop_command: str) -> None:
+    def __init__(self, stop_command: str, *, first_attempt: int = 0, shows_states: bool = True) -> None:
+        """Failures before `first_attempt` are old news. A progress bar can take the place of the normal states."""
+        self._first_attempt = first_attempt
+        self._shows_states = shows_states
         self._stop_command = stop_command
         self._reported: set[str] = set()
 
@@ -21,14 +25,20 @@ class ProgressReporter:
         # The state's message may name a failure so briefly that no poll sees it.
         failure = job.last_failure
         is_explained = failure is not None and job.state == State.RESTARTING and job.reason == failure.reason
-        if failure is not None and not job.is_finished:
+        if failure is not None and failure.attempt >= self._first_attempt and not job.is_finished:
             key = f"failure {failure.attempt}"
             problem = job.problem if is_explained and job.problem else failure  # It also has the count of restarts.
             texts[key] = f"Attempt {failure.attempt} ended: {_describe_problem(problem)}"
             has_just_restarted = job.state == State.RUNNING and bool(self._reported) and key not in self._reported
             if job.state == State.RESTARTING or has_just_restarted or "stop" in self._reported:
                 texts["stop"] = f"The job restarts by itself. To stop it:  {self._stop_command}"
-        if job.state == State.RUNNING:
+        if not self._shows_states and job.problem is None:
+            resume = job.resume
+            if resume and resume.checkpoint and resume.attempt >= self._first_attempt and resume.outcome in CONTINUED:
+                texts[f"resume {resume.attempt}"] = (
+                    f"Resumed from checkpoint {resume.checkpoint.step}: {resume.outcome}."
+                )
+        elif job.state == State.RUNNING:
             texts[job.state] = f"Running on {format_count(job.nodes, 'pod')}."
         elif job.reason == Reason.BACK_OFF:  # Each wait is shown, although only its numbers differ.
             texts[f"backoff {failure and failure.attempt}"] = f"{job.state}: {job.message}"

@@ -20,6 +20,7 @@ from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import RestartPreview, ResumeOutcome, ResumeStatus
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveStatus
 from ciuic_api.wire.messages import Tier
+from ciuic_cli.common.console import adapt_commands
 from deepseekjob.cluster.job_summary import JobSummary, describe_excluded_nodes
 
 from .history import add_cause, format_ettr, format_restarts, has_nothing_to_resume
@@ -127,6 +128,20 @@ def _format_age(time: str | None, now: datetime) -> str:
     return format_duration((now - datetime.fromisoformat(time)).total_seconds())
 
 
+def render_progress_line(job: JobSummary) -> Table:
+    """Return one line with a job's state, its progress bar and its loss."""
+    cells: list[RenderableType] = [_render_state(job.state)]
+    if job.total_steps:
+        cells.append(_render_progress(job, job.total_steps, BAR_WIDTH // 2))
+    elif job.step:
+        cells.append(f"step {_format_step(job)}")
+    if job.loss:
+        cells.append(f"loss {job.loss}")
+    line = Table.grid(padding=(0, 2))
+    line.add_row(*cells)
+    return line
+
+
 def format_job_line(job: JobSummary) -> str:
     """Format a job's status as a single line for piped output."""
     parts = [f"{job.state:<10}", job.reason]
@@ -229,7 +244,10 @@ def _list_progress(job: JobSummary, now: datetime) -> _Rows:
     """Yield what the job waits for, its step and its metrics."""
     if job.reason == Reason.BACK_OFF and job.next_start_time is not None:
         remaining = format_duration(max(0.0, (datetime.fromisoformat(job.next_start_time) - now).total_seconds()))
-        yield "next start", f"in {remaining}; `kubectl deepseek restart` starts it now, and `stop` releases its nodes"
+        yield (
+            "next start",
+            adapt_commands(f"in {remaining}; `kubectl deepseek restart` starts it now, and `stop` releases its nodes"),
+        )
     elif job.wait is not None:
         yield "waiting", f"{_format_age(job.wait.since, now)} for {job.wait.kind.subject}"
     if job.total_steps:
@@ -384,11 +402,11 @@ def _render_resume(resume: ResumeStatus) -> Text:
     return outcome
 
 
-def _render_progress(job: JobSummary, total: int) -> Table:
+def _render_progress(job: JobSummary, total: int, width: int = BAR_WIDTH) -> Table:
     bar = ProgressBar(
         total=total,
         completed=min(job.step, total),
-        width=BAR_WIDTH,
+        width=width,
         complete_style="red" if job.state == "Failed" else "green",
         finished_style="green",
     )
@@ -463,7 +481,11 @@ def _render_advice(job: JobSummary, now: datetime, options: str) -> list[Rendera
     commands = list(filter(None, (job.suggest_command(problem, options) for problem in (None, *problems))))
     if job.reason == Reason.RUN_HAS_OTHER_SETTINGS:
         new_run, same_run = suggest_run_choices(job.namespace, job.name, options)
-        parts += [Text(), _render_command("start again", new_run), _render_command("resume", same_run)]
+        parts += [
+            Text(),
+            _render_command("start again", adapt_commands(new_run)),
+            _render_command("resume", adapt_commands(same_run)),
+        ]
     elif commands:
         parts += [Text(), _render_command("next", commands[0])]
     return parts

@@ -106,6 +106,9 @@ class ExecStream:
 class Cluster:
     """Sends requests for one namespace. Each method raises a subclass of ClientError if its request fails."""
 
+    is_local = False
+    """Whether the jobs run on this machine, without an operator. See `machine.py`."""
+
     def __init__(self, api: Any, namespace: str, options: str = "") -> None:
         self._api = api
         self.namespace = namespace
@@ -538,7 +541,9 @@ def _connect_in_cluster(configuration: Any, namespace: str | None) -> Cluster:
         config.load_incluster_config(client_configuration=configuration)
         default_namespace = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace").read_text().strip()
     except (config.ConfigException, OSError) as error:
-        raise ClientError("there is no kubeconfig; set KUBECONFIG or pass --kubeconfig") from error
+        raise ClientError(
+            "there is no kubeconfig; set KUBECONFIG or pass --kubeconfig, or add --local to use this machine"
+        ) from error
     return Cluster(_create_api_client(configuration), namespace or default_namespace)
 
 

@@ -46,6 +46,8 @@ def check_operator(cluster: Cluster) -> OperatorState:
 
     Only the API server's clock is used, so a wrong local clock does not matter.
     """
+    if cluster.is_local:
+        return OperatorState(Liveness.ALIVE, "each local run manages itself")
     try:
         lease, server_time = cluster.get_object_and_time(LEASE_PATH)
     except NotFoundError:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from ciuic_api import names
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME
 from ciuic_api.spec.job_class import read_pinned_class
-from ciuic_api.wire.agent_config import STORE_VOLUME_PATH, StoreConfig
+from ciuic_api.wire.agent_config import StoreConfig, find_store_directory
 from ciuic_store.local_files import is_plain_path
 from deepseekjob.errors import ClientError
 
@@ -25,7 +25,7 @@ AWS_ENDPOINT = "https://s3.amazonaws.com"
 class RunLocation:
     namespace: str
     path: str
-    """The job's `checkpoint.path`: `s3://BUCKET/PREFIX` or `pvc://CLAIM/PREFIX`."""
+    """The job's `checkpoint.path`: `s3://BUCKET/PREFIX` or `pvc://CLAIM/PREFIX`, or the directory of a local run."""
     run: str
     """The run's directory below the path, by default `NAMESPACE/JOB`."""
     secret_name: str | None = None
@@ -90,7 +90,7 @@ class RunLocation:
     @property
     def root_uri(self) -> str:
         """Return the URI of the bucket or the claim. Keys are relative to it."""
-        return "/".join(self.path.split("/")[:3])
+        return "" if self.path.startswith("/") else "/".join(self.path.split("/")[:3])
 
     @property
     def path_prefix(self) -> str:
@@ -110,7 +110,7 @@ class RunLocation:
             endpoint=self.s3.get("endpoint"),
             region=self.s3.get("region"),
             path_style=self.s3.get("pathStyle"),
-            directory=STORE_VOLUME_PATH if self.path.startswith(PVC_SCHEME) else None,
+            directory=find_store_directory(self.path),
         )
 
 

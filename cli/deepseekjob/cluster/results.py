@@ -72,7 +72,7 @@ def download_results(cluster: Cluster, location: RunLocation, attempt: int | Non
     job = location.job
     if job is not None and "training" in job["spec"]:
         return _download_export(cluster, location, job["spec"], attempt, target)
-    if job is not None and attempt is None and read_status(job).state not in INACTIVE_STATES:
+    if job is not None and attempt is None and read_status(job).state not in INACTIVE_STATES and not cluster.is_local:
         download = _download_from_pods(cluster, location, job["spec"], target)
         if download is not None:
             return download
@@ -95,7 +95,7 @@ def _download_export(
         with open_run_store(cluster, location) as store:
             files = [file._replace(name=f"logs/{file.name}") for file in _list_files(store, f"{location.prefix}/logs/")]
             return _download("the files of the trackers", files, target)
-    export = _locate_export(location, spec)
+    export = _locate_export(location, spec, is_local=cluster.is_local)
     with open_run_store(cluster, export) as store:
         files = _list_files(store, f"{export.prefix}/")
         if not any(file.name in LAST_EXPORT_FILES for file in files):
@@ -106,7 +106,7 @@ def _download_export(
         return _download("the exported model", files, target)
 
 
-def _locate_export(location: RunLocation, spec: Json) -> RunLocation:
+def _locate_export(location: RunLocation, spec: Json, *, is_local: bool = False) -> RunLocation:
     """Return the directory of `training.export` as if it were a run.
 
     An archived spec may have a hash in place of any field.
@@ -119,6 +119,8 @@ def _locate_export(location: RunLocation, spec: Json) -> RunLocation:
     if path.startswith("s3://"):
         bucket, _, key = path.removeprefix("s3://").partition("/")
         return replace(location, path=f"s3://{bucket}", run=key.strip("/"))
+    if is_local:
+        return replace(location, path=str(Path(path).parent), run=Path(path).name)
     if path.startswith(f"{STORE_VOLUME_PATH}/"):
         return replace(location, path=location.root_uri, run=path.removeprefix(STORE_VOLUME_PATH).strip("/"))
     template = {}

@@ -18,6 +18,7 @@ import urllib.parse
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN
 from ciuic_api.spec.job_class import read_pinned_class
@@ -47,6 +48,8 @@ def locate_run(cluster: Cluster, name: str, checkpoint: Json | None = None) -> R
     if not checkpoint.get("path") and (job := cluster.find_job(name)):
         if location := RunLocation.from_job(job):
             return replace(location, run=checkpoint.get("run") or location.run)
+        if cluster.is_local:
+            raise ClientError(f"run {name} has no store; its files are where its command has written them")
         raise ClientError(f"job {name} has no store, so nothing of it is kept outside its pods; set checkpoint.path")
     if location := locate_deleted_run(cluster, name, checkpoint):
         return location
@@ -73,9 +76,14 @@ def open_run_store(cluster: Cluster, location: RunLocation) -> Iterator[Store]:
     Raises ClientError, also for the store's errors that leave the block. A temporary pod is awaited only on the first
     request.
     """
-    location.check()
     cluster = cluster.with_namespace(location.namespace)
     try:
+        if cluster.is_local:  # The user has written the job, and it has run with this machine's rights.
+            from ciuic_store.backends.factory import open_store  # Importing boto3 is slow.
+
+            yield open_store(location.config)
+            return
+        location.check()
         if store := _open_directly(cluster, location):
             yield store
         else:
@@ -167,13 +175,17 @@ def _accepts_connections(endpoint: str) -> bool:
     return connected.is_set()
 
 
-def build_store_settings(path: str | None, secret: str | None, endpoint: str | None, run: str | None = None) -> Json:
+def build_store_settings(
+    path: str | None, secret: str | None, endpoint: str | None, run: str | None = None, *, is_local: bool = False
+) -> Json:
     """Return the `checkpoint` block that the --store options and --run describe. Raises ClientError."""
     if path is None and (secret or endpoint):
         raise ClientError(
             "--store-secret and --store-endpoint describe the bucket in --store; add --store s3://BUCKET/PREFIX"
         )
-    if path is not None and not re.fullmatch(CHECKPOINT_URI_PATTERN, path):
+    if is_local and path is not None and "://" not in path:
+        path = str(Path(path).expanduser().resolve())
+    elif path is not None and not re.fullmatch(CHECKPOINT_URI_PATTERN, path):
         raise ClientError(f"--store is {path!r}; use s3://BUCKET/PREFIX or pvc://CLAIM/PREFIX")
     if run is not None:
         check_run_name(run)

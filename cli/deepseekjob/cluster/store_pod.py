@@ -12,6 +12,8 @@ v2 the kernel kills all processes of a container that runs out of memory.
 import itertools
 import os
 import re
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
@@ -69,13 +71,15 @@ def run_in_pod(
     The program gets the options of `ciuic_store.run_options` before `arguments`. It runs in the agent image, or else in
     `trainer_image` with the job's data volumes. `claims` maps further mount paths to claims.
     """
-    location.check()
     config = location.config
     user = None
     command = [*program, location.uri, *arguments]
     command += [f"--{option}={location.s3[option]}" for option in ("endpoint", "region") if location.s3.get(option)]
     if config.path_style is not None:
         command.append("--path-style" if config.path_style else "--no-path-style")
+    if cluster.is_local:
+        return subprocess.call([sys.executable, "-P", *command[1:]])
+    location.check()
     if config.directory is not None:
         with closing(StoreServer(cluster, location, may_use_job=False)) as server:
             user = server.find_owner()

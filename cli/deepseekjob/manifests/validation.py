@@ -94,14 +94,14 @@ def read_file(file: Path) -> str:
         raise ClientError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
 
 
-def read_submission(file: str | Path | Mapping[str, Any]) -> Submission:
+def read_submission(file: str | Path | Mapping[str, Any], *, is_final: bool = True) -> Submission:
     """Read and validate a job file, or a job that is given as a dictionary. Raises ClientError."""
     if isinstance(file, Mapping):
-        return parse_submission(json.dumps(dict(file), ensure_ascii=False), "the job")
-    return parse_submission(read_file(Path(file)), str(file))
+        return parse_submission(json.dumps(dict(file), ensure_ascii=False), "the job", is_final=is_final)
+    return parse_submission(read_file(Path(file)), str(file), is_final=is_final)
 
 
-def parse_submission(text: str, file: str) -> Submission:
+def parse_submission(text: str, file: str, *, is_final: bool = True) -> Submission:
     """Parse and validate a job file without contacting the API server. Raises ClientError."""
     if interpreter := {".py": "python", ".sh": "bash"}.get(Path(file).suffix):
         command = f"kubectl deepseek run -- {interpreter} {shlex.quote(file)}"
@@ -114,7 +114,7 @@ def parse_submission(text: str, file: str) -> Submission:
     if not jobs:
         raise ClientError(f"{file} contains no {KIND}; `kubectl apply -f {file}` applies other kinds")
     companions = [document for document in documents if document["kind"] != KIND]
-    warnings = tuple(warning for job in jobs for warning in validate_job(job, file))
+    warnings = tuple(warning for job in jobs for warning in validate_job(job, file, is_final=is_final))
     return Submission(jobs=jobs, companions=companions, warnings=warnings)
 
 
@@ -151,8 +151,11 @@ def _validate_document(document: Any, file: str) -> Json:
     return document
 
 
-def validate_job(job: Json, file: str) -> list[str]:
-    """Validate a job, and return warnings for unknown fields, which a newer server may accept. Raises ClientError."""
+def validate_job(job: Json, file: str, *, is_final: bool = True) -> list[str]:
+    """Validate a job, and return warnings for unknown fields, which a newer server may accept. Raises ClientError.
+
+    If the job is not final, its settings may still contradict each other.
+    """
     _check_name(job["metadata"]["name"], file)
     spec = job.get("spec")
     if not isinstance(spec, dict):
@@ -175,7 +178,9 @@ def validate_job(job: Json, file: str) -> list[str]:
         return []  # The API server reports these. The remaining checks assume numbers within their bounds.
     request = parsed.build_scheduler_request(job["metadata"].get("labels") or {}, {})
     errors = find_pod_errors(parsed) or [*find_scheduling_errors(request)]
-    if errors := [*errors, *find_setting_errors(parsed)]:
+    if is_final:
+        errors = [*errors, *find_setting_errors(parsed)]
+    if errors:
         raise ClientError("\n".join(f"{file}: {message}" for message in errors))
     return []
 

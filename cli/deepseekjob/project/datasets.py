@@ -105,10 +105,7 @@ def plan_datasets(job: Json, task: Task, *, has_code: bool) -> DatasetPlan:
             raise ClientError(f"--data puts two datasets at {path}; write SOURCE:PATH with a different path for each")
         entries[path] = Dataset(source=source, path=path)
     if "training" in spec:
-        base = root
-        if isinstance(task.file, str | Path) and str(task.file) != "-":
-            base = Path(task.file).resolve().parent
-        entries |= _replace_training_files(spec["training"], base, plan)
+        entries |= _replace_training_files(spec["training"], find_base_directory(task), plan)
     if has_code:
         for path in entries:
             _exclude_from_code(path, root, plan)
@@ -190,26 +187,49 @@ def _split_argument(argument: str, root: Path) -> tuple[str, str]:
     return source, path or local.name
 
 
-def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> dict[str, Dataset]:
-    """Replace the local files in `spec.training`, which are relative to `base`, and return their entries by path."""
+def find_base_directory(task: Task) -> Path:
+    """Return the directory to which the paths in a task's job file are relative."""
+    if isinstance(task.file, str | Path) and str(task.file) != "-":
+        return Path(task.file).resolve().parent
+    return Path(task.directory).resolve()
+
+
+def list_data_blocks(training: Json) -> list[tuple[str, Json]]:
+    """Return the blocks of `spec.training` that have the `path` of data, each with the name of that field."""
     data = training.get("data") or {}
-    entries = {}
-    owners = [("training.data", data), ("training.eval", training.get("eval") or {})]
-    owners += [("training.data.sources[]", source) for source in data.get("sources") or ()]
-    for name, owner in owners:
-        value = owner.get("path")
-        if not value or value.startswith("/") or "://" in value:
+    blocks = [("training.data.path", data), ("training.eval.path", training.get("eval") or {})]
+    blocks += [("training.data.sources[].path", source) for source in data.get("sources") or ()]
+    return [(field, block) for field, block in blocks if block.get("path")]
+
+
+def list_training_files(training: Json, base: Path) -> Iterator[tuple[str, Json, Path]]:
+    """Yield the field, its block and the file for each path of data that is relative to `base`."""
+    for name, block in list_data_blocks(training):
+        value = block["path"]
+        if value.startswith("/") or "://" in value:
             continue
         local = _resolve_local_path(base, value)
         may_be_hub_id = re.fullmatch(r"\w[^/]*/[^/]+", value) and not _DATA_FILE.fullmatch(value)
-        if may_be_hub_id and not local.exists():
-            continue
-        dataset = _scan_dataset(local, f"{name}.path {value}", base)
+        if local.exists() or not may_be_hub_id:
+            yield name, block, local
+
+
+def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> dict[str, Dataset]:
+    """Replace the local files in `spec.training`, which are relative to `base`, and return their entries by path."""
+    entries = {}
+    for name, owner, local in list_training_files(training, base):
+        dataset = _scan_dataset(local, f"{name} {owner['path']}", base)
         plan.local.append(dataset)
         # With the digest in the path, the rules that keep a run's data from changing also apply to its content.
         short_digest = dataset.digest.removeprefix(DIGEST_PREFIX)[:16]
         owner["path"] = f"{DATASETS_PATH}/{short_digest}/{local.name}"
         entries[owner["path"]] = Dataset(source=dataset.digest, path=owner["path"])
+    read_chat_template(training.get("data") or {}, base)
+    return entries
+
+
+def read_chat_template(data: Json, base: Path) -> None:
+    """Replace the name of a file in `data.chatTemplate` with its content. Raises ClientError."""
     if (template := data.get("chatTemplate")) and "{" not in template:  # Every Jinja template has a brace.
         try:
             data["chatTemplate"] = (base / Path(template).expanduser()).read_text(encoding="utf-8")
@@ -218,7 +238,6 @@ def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> di
                 f"training.data.chatTemplate is {template!r:.200}, which is neither a Jinja template nor a readable"
                 f" file ({error}); name a file relative to the job file"
             ) from error
-    return entries
 
 
 def _scan_dataset(source: Path, subject: str, root: Path) -> LocalDataset:

@@ -65,20 +65,26 @@ def find_task_class(cluster: Cluster, task: Task, job: Json) -> JobClass:
 def apply_task(cluster: Cluster, task: Task, job: Json, job_class: JobClass) -> None:
     """Write the settings of a task into a job, with the defaults that depend on the cluster. Raises ClientError."""
     spec = job["spec"]
+    apply_settings(task, job, job_class, _find_offered_accelerator(cluster, task, job_class))
+    _set_queue(job, task, job_class)
+    for argument in task.mounts:
+        _add_mount(cluster, spec, argument)
+    if task.cpu and not _has_cpu_limit(merge_class(job, job_class)) and requires_cpu_limit(cluster):
+        spec["resources"].setdefault("limits", {})["cpu"] = task.cpu
+
+
+def apply_settings(task: Task, job: Json, job_class: JobClass, offered: Accelerator | None) -> None:
+    """Write the settings of a task that need no cluster into a job. Raises ClientError."""
+    spec = job["spec"]
     if task.labels:
         job["metadata"]["labels"] = {**(job["metadata"].get("labels") or {}), **task.labels}
     if task.nodes is not None:
         spec["nodes"] = task.nodes
     if task.class_name is not None:
         spec["className"] = task.class_name
-    _set_hardware(spec, task, _find_offered_accelerator(cluster, task, job_class), job_class)
+    _set_hardware(spec, task, offered, job_class)
     _set_container(spec, task)
     _set_recovery(spec, task)
-    _set_queue(job, task, job_class)
-    for argument in task.mounts:
-        _add_mount(cluster, spec, argument)
-    if task.cpu and not _has_cpu_limit(merge_class(job, job_class)) and requires_cpu_limit(cluster):
-        spec["resources"].setdefault("limits", {})["cpu"] = task.cpu
 
 
 def _find_offered_accelerator(cluster: Cluster, task: Task, job_class: JobClass) -> Accelerator | None:

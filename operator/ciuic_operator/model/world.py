@@ -480,6 +480,8 @@ class World:
     startup."""
     is_slowed: bool = False
     """Whether the job's namespace is over its limits. The operator may then read its reports late."""
+    is_attended: bool = False
+    """Whether a person has started the job as a command, and can repeat that command after an early failure."""
 
     @cached_property
     def active_pods(self) -> tuple[Pod, ...]:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from ciuic_api import names
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.schema import quantity_bytes
-from ciuic_api.spec.checkpoint import PVC_SCHEME, AutomaticSaveMode, Checkpoint
+from ciuic_api.spec.checkpoint import AutomaticSaveMode, Checkpoint
 from ciuic_api.spec.fingerprint import build_fingerprint
 from ciuic_api.spec.job import HookMode, JobSpec, Prefork
 from ciuic_api.spec.masking import build_archived_spec
@@ -27,11 +27,11 @@ from ciuic_api.spec.resume_args import build_resume_args
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.wire.agent_config import (
     STORE_KEYS,
-    STORE_VOLUME_PATH,
     AgentConfig,
     ArchivedJob,
     Dataset,
     StoreConfig,
+    find_store_directory,
     get_datasets_prefix,
 )
 from ciuic_operator.model.revision import compute_revision
@@ -211,7 +211,7 @@ def build_store_config(job: Job) -> StoreConfig | None:
     checkpoint = job.spec.checkpoint
     if checkpoint is None or checkpoint.path is None:
         return None
-    bucket, _, prefix = checkpoint.path.partition("://")[2].partition("/")
+    bucket, _, prefix = checkpoint.path.split("://", 1)[-1].partition("/")
     run = checkpoint.run or names.default_run(job.namespace, job.name)
     return StoreConfig(
         bucket=bucket,
@@ -219,7 +219,7 @@ def build_store_config(job: Job) -> StoreConfig | None:
         endpoint=checkpoint.s3.endpoint,
         region=checkpoint.s3.region,
         path_style=checkpoint.s3.path_style,
-        directory=STORE_VOLUME_PATH if checkpoint.path.startswith(PVC_SCHEME) else None,
+        directory=find_store_directory(checkpoint.path),
         concurrency=checkpoint.transfer_concurrency,
     )
 

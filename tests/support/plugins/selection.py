@@ -44,6 +44,8 @@ TRAINING_LIBRARIES = {
 LINUX_PATHS = (
     "tests/contract/test_examples.py",
     "tests/unit/agent/",
+    "tests/unit/cli/test_local_jobs.py",
+    "tests/unit/cli/test_rules.py",
     "tests/unit/localcluster/",
     "tests/unit/operator/api/test_accelerators.py",
     "tests/unit/operator/test_hang_attribution_gpu.py",

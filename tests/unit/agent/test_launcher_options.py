@@ -11,7 +11,8 @@ import pytest
 
 from ciuic.hook import launcher_support
 from ciuic.ipc.launchers import Topology
-from ciuic_agent.ranks.launch import Launcher, expand_command
+from ciuic_agent.ranks.launch import Launcher
+from ciuic_api.launchers import expand_command
 from ciuic_api.wire.agent_config import decode, encode
 from ciuic_api.wire.messages import Directive
 from tests.support.builders import agent_config

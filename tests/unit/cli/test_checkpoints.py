@@ -170,7 +170,10 @@ def test_model_is_exported_in_the_operators_image(checkpoints: Checkpoints, api:
     spec = list_created_pods(api)[-1]
     (container,) = spec["containers"]
     arguments = ["pvc://shared/runs/x/tiny", "/ciuic-export/model", "--checkpoint=latest", "--dtype=fp32"]
-    assert (container["image"], container["command"]) == ("trainer:1", ["ciuic-export", *arguments])
+    assert (container["image"], container["command"]) == (
+        "trainer:1",
+        ["python", "-m", "ciuic_trainer.commands.export", *arguments],
+    )
     assert container["resources"]["limits"] == {"memory": str(2**40)} and spec["serviceAccountName"] == "training"
     (claim,) = (volume["name"] for volume in spec["volumes"] if "persistentVolumeClaim" in volume)
     paths = {mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == claim}

@@ -17,7 +17,7 @@ from tests.support.kube_objects import job_class
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    fake = Mock(kube.Cluster, namespace="team")
+    fake = Mock(kube.Cluster, namespace="team", is_local=False)
     fake.list_jobs.return_value = []
     fake.list_objects.side_effect = ApiRejectedError("forbidden", code=403)
     fake.get_object_and_time.side_effect = ApiRejectedError("forbidden", code=403)

@@ -138,7 +138,7 @@ def test_running_job_gives_its_files_without_another_pod(tmp_path: Path, monkeyp
     pods = [{"metadata": {"name": f"pod-{slot}", "labels": {LABEL_SLOT: str(slot)}}} for slot in (0, 1)]
     monkeypatch.setattr(results, "list_running_pods", lambda *_: pods)
     monkeypatch.setattr(results, "MAX_LIVE_FILE_BYTES", 50)
-    cluster = Mock(spec=["open_stream"], open_stream=lambda *_: LocalStream(workspace, change_files))
+    cluster = Mock(spec=["open_stream"], is_local=False, open_stream=lambda *_: LocalStream(workspace, change_files))
     job = {"metadata": {}, "spec": {"code": {}}, "status": {"state": "Running"}}
     location = RunLocation(namespace="x", path="s3://bucket", run="x/tiny", job=job)
     for index, (include, expected) in enumerate(

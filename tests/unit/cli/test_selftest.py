@@ -23,6 +23,8 @@ class FakeCluster:
     namespace = "team"
     options = ""
 
+    is_local = False
+
     def __init__(self, changes: Json, gpus: Sequence[int] = (1, 1)) -> None:
         self.changes = changes
         self.gpus = gpus

@@ -19,6 +19,8 @@ class Alert:
     """Whether this alert resolves an earlier alert of the same kind."""
     quiet: bool = False
     """Whether this resolution is only sent to Alertmanager, which keeps alerts firing until they are resolved."""
+    is_local: bool = False
+    """Whether the job runs without a cluster, so that other commands apply to it."""
     job_uid: str
     namespace: str
     job: str

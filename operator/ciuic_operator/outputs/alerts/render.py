@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from ciuic.protocol.units import format_duration
+from ciuic_api.names import LOCAL_OPTION, localize_commands
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity, Text, suggest_command
 from ciuic_api.signatures import find_signature
@@ -106,15 +107,20 @@ def render_alert(alert: Alert, language: str) -> RenderedAlert:
     command = None
     remedy = None
     if not alert.resolved and alert.kind not in (AlertKind.RECOVERED, AlertKind.COMPLETE):
-        command = suggest_command(alert.reason, alert.namespace, alert.job, alert.node, alert.rank)
+        options = LOCAL_OPTION if alert.is_local else ""
+        command = suggest_command(alert.reason, alert.namespace, alert.job, alert.node, alert.rank, options)
         remedy = _render_remedy(alert, language)
+    command = command or f"kubectl deepseek status {alert.job} -n {alert.namespace}"
+    if alert.is_local:
+        command = localize_commands(command)
+        remedy = remedy and localize_commands(remedy)
     return RenderedAlert(
         severity=alert.severity,
         headline=_render_headline(alert, language),
         cause=(CAUSE.translate(language), alert.cause) if alert.cause else None,
         lines=tuple((label.translate(language), text) for label, text in _render_lines(alert, language)),
         remedy=(REMEDY.translate(language), remedy) if remedy else None,
-        command=(NEXT.translate(language), command or f"kubectl deepseek status {alert.job} -n {alert.namespace}"),
+        command=(NEXT.translate(language), command),
     )
 
 

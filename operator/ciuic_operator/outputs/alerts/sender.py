@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
+from typing import Protocol
 
 import aiohttp
 
@@ -15,7 +16,6 @@ from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.runtime.tasks import wait_for_event
 from ciuic_operator.model.receivers import Receiver
 from ciuic_operator.outputs.alerts.formats.http import DeliveryResult, DeliveryStatus, Request, Response
-from ciuic_operator.outputs.metrics import Metrics
 
 from .formats import FORMATS
 from .model import Alert, Message
@@ -31,8 +31,16 @@ MAX_ERROR_CHARACTERS = 200
 """An error message quotes at most this many characters of a receiver's response."""
 
 
+class DeliveryMetrics(Protocol):
+    def add_receiver(self, name: str, /) -> None: ...
+
+    def record_alerts(self, receiver: str, result: str, count: int, /) -> None: ...
+
+
 class AlertSender:
-    def __init__(self, receiver: Receiver, secret_dir: Path, metrics: Metrics, now: Callable[[], datetime]) -> None:
+    def __init__(
+        self, receiver: Receiver, secret_dir: Path, metrics: DeliveryMetrics, now: Callable[[], datetime]
+    ) -> None:
         self.receiver = receiver
         self._secret_dir = secret_dir
         """The receiver's mounted Secret is reread for every message, so changing it requires no restart."""
@@ -89,8 +97,11 @@ class AlertSender:
         self._metrics.record_alerts(self.receiver.name, "dropped", self._queue.dropped - self._dropped)
         self._dropped = self._queue.dropped
 
+    def read_secrets(self) -> Secrets:
+        return Secrets(*(_read_secret(self._secret_dir / name) for name in ("url", "secret")))
+
     async def _send(self, session: aiohttp.ClientSession, message: Message) -> tuple[DeliveryResult, float]:
-        secrets = Secrets(*(_read_secret(self._secret_dir / name) for name in ("url", "secret")))
+        secrets = self.read_secrets()
         if problem_text := validate_secrets(secrets):
             return DeliveryResult(DeliveryStatus.RETRY, problem_text), 0.0
         receiver_format = FORMATS[self.receiver.type]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import TypeVar
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
@@ -22,7 +22,6 @@ from ciuic_api.wire.messages import Report
 from ciuic_operator.model.status import parse_time
 from ciuic_operator.model.world import Agent, World, get_counting_origin
 from ciuic_operator.runtime.errors import Invalid, KubeError, LeaseLost, NotFound
-from ciuic_operator.runtime.kube.client import Kube
 
 from . import incidents
 from .ranks import build_rank_table
@@ -44,6 +43,14 @@ RECORDED_PARTS = (RecordKind.RANKS, RecordKind.HISTORY, RecordKind.FAILURES)
 IDLE_STATES = (*TERMINAL, State.SUSPENDED)
 
 T = TypeVar("T")
+
+
+class RecordStore(Protocol):
+    """The API server, or the directory of a local run."""
+
+    async def get_record(self, namespace: str, name: str) -> dict[str, Any]: ...
+
+    async def apply_record(self, body: dict[str, Any]) -> None: ...
 
 
 @dataclass
@@ -94,8 +101,10 @@ class _Buffer:
 
 
 class Recorder:
-    def __init__(self, kube: Kube, agents: Callable[[str], Mapping[str, Agent]], now: Callable[[], datetime]) -> None:
-        self._kube = kube
+    def __init__(
+        self, store: RecordStore, agents: Callable[[str], Mapping[str, Agent]], now: Callable[[], datetime]
+    ) -> None:
+        self._store = store
         self._agents = agents
         self._now = now
         self._buffers: dict[str, _Buffer] = {}
@@ -285,7 +294,7 @@ class Recorder:
     async def _read(self, buffer: _Buffer, part: RecordKind, model: type[T]) -> T | None:
         job = buffer.world.job
         try:
-            body = await self._kube.get_record(job.namespace, records.record_name(job.name, part))
+            body = await self._store.get_record(job.namespace, records.record_name(job.name, part))
         except NotFound:
             return None
         return records.parse_record(body, job.uid, model)
@@ -296,5 +305,5 @@ class Recorder:
         if len(body["data"]) > records.MAX_DATA_CHARACTERS:
             self._errors.log(f"record {job.namespace}/{body['metadata']['name']} is too large and is not written")
         else:
-            await self._kube.apply_record(body)
+            await self._store.apply_record(body)
         return len(body["data"])

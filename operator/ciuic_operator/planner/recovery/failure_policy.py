@@ -151,6 +151,9 @@ def _end_early(world: World, status: JobStatus, fault: Fault) -> Plan | None:
             fault, remedy="Correct the job's file and apply it again. If you only change the data, restart the job."
         )
         return fail(fault.reason, "its settings must be corrected")
+    has_own_limit = "max" in world.job.watchdog_config.restarts.model_fields_set
+    if world.is_attended and not status.has_trained and not has_own_limit:
+        return fail(fault.reason, "it has never completed a step or a save, and --max-restarts is not set")
     if status.has_trained or fault.is_verified:
         return None
     if fault.error_type == MISSING_COMMAND:

@@ -236,7 +236,7 @@ class AgentServer:
 
     # ---- the server
 
-    async def start(self, port: int, context: ssl.SSLContext, host: str | None = None) -> int:
+    async def start(self, port: int, context: ssl.SSLContext | None, host: str | None = None) -> int:
         """Start accepting agent connections and return the port. Port 0 selects a free port."""
         bound_port = self._listener.start(port, host, context)
         self.started_at = time.monotonic()

@@ -1,0 +1,243 @@
+"""Turns a task into the job that runs on this machine.
+
+Each setting is applied, listed as not applied because it only concerns pods, or refused with the local remedy.
+"""
+
+import hashlib
+import json
+import os
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from ciuic.ipc.launchers import CHOOSES_SIZE
+from ciuic_agent.health.gpu_selection import list_visible_gpus
+from ciuic_api import names
+from ciuic_api.launchers import expand_command
+from ciuic_api.plurals import format_count
+from ciuic_api.schema import without_nulls
+from ciuic_api.spec.checkpoint import PVC_SCHEME
+from ciuic_api.spec.job import Accelerator
+from ciuic_api.spec.job_class import JobClass
+from ciuic_api.spec.pod.validation import find_trainer_container
+from ciuic_api.wire.agent_config import CACHE_ENV, REDACT_ENV_PREFIX
+from deepseekjob import Task
+from deepseekjob.cluster.kube import Json
+from deepseekjob.cluster.machine import NAMESPACE
+from deepseekjob.errors import ClientError
+from deepseekjob.manifests.rules import find_rule_errors
+from deepseekjob.manifests.validation import parse_spec, read_submission, validate_job
+from deepseekjob.notices import report_hint
+from deepseekjob.project.command import interpret_command, suggest_checkpoint_pattern
+from deepseekjob.project.datasets import find_base_directory, list_training_files, read_chat_template
+from deepseekjob.project.manifest import apply_settings, build_project_job, generate_name
+from deepseekjob.project.values import check_values, find_package_option
+from deepseekjob.project.variables import protect_tokens
+
+POD_FIELDS = (
+    "className",
+    "image",
+    "code",
+    "packageIndex",
+    "resources",
+    "podTemplate",
+    "scheduling",
+    "elastic",
+    "network",
+    "memory.shm",
+    "cache.medium",
+    "cache.path",
+    "checkpoint.secretName",
+    "watchdog.spares",
+    "watchdog.replaceStragglers",
+    "runPolicy.suspend",
+    "runPolicy.cleanPodPolicy",
+    "runPolicy.ttlSecondsAfterFinished",
+)
+USE_PATHS = "remove it, and name the files by their paths on this machine"
+
+
+@dataclass(frozen=True)
+class LocalJob:
+    body: Json
+    environ: dict[str, str]
+    """The environment of the ranks. It is never written to a file."""
+
+
+def build_local_job(task: Task, root: Path) -> LocalJob:
+    """Check a task and return its job. `root` is the directory of the local runs. Raises ClientError."""
+    task = protect_tokens(interpret_command(check_values(task)))
+    _refuse_options(task)
+    job = _read_job(task)
+    spec = job["spec"]
+    store_directory = None
+    if task.store is not None and "://" not in task.store:
+        store_directory = Path(task.store).expanduser().absolute()
+        task = replace(task, store=None)
+    if task.checkpoint_directory:
+        task = replace(task, checkpoint_directory=str(Path(task.checkpoint_directory).expanduser().resolve()))
+    apply_settings(task, job, JobClass(), None)
+    _refuse_fields(spec)
+    environ = _build_environ(spec, task)
+    _choose_hardware(spec, task, environ)
+    if removed := [field for field in POD_FIELDS if _remove_field(spec, field)]:
+        report_hint(f"Not applied, because they only concern pods: {', '.join(removed)}.")
+    _resolve_paths(spec, find_base_directory(task))
+    if "training" in spec:
+        spec.setdefault("cache", {})
+        environ.setdefault(CACHE_ENV, str(root / ".cache"))
+    if errors := validate_job(job, "the job") or find_rule_errors(parse_spec(job)):
+        raise ClientError("\n".join(errors))
+    _choose_store(spec, store_directory, root)  # The rules would refuse a directory.
+    suggest_checkpoint_pattern(spec)
+    return LocalJob(job, environ)
+
+
+def _refuse_options(task: Task) -> None:
+    if option := find_package_option(task):
+        raise ClientError(f"{option} has no effect with --local, which uses the installed packages; remove it")
+    for option, value, remedy in (
+        ("--data", task.data, USE_PATHS),
+        ("--mount", task.mounts, USE_PATHS),
+        ("--queue", task.queue, "remove it"),
+        ("--store-secret", task.store_secret, "remove it, and set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"),
+    ):
+        if value:
+            raise ClientError(f"{option} cannot be used with --local; {remedy}")
+    if task.resume and task.name not in (None, task.resume):
+        raise ClientError("--resume continues a local run under its own name; remove --name")
+
+
+def _read_job(task: Task) -> Json:
+    """Return the job of the file or the command. The same command in the same directory gets the same name."""
+    job: Json = {}
+    if task.file is not None:
+        submission = read_submission(task.file, is_final=False)
+        if submission.warnings:  # No API server will refuse these unknown fields.
+            raise ClientError("\n".join(f"{task.file}: {warning}" for warning in submission.warnings))
+        if len(submission.jobs) > 1:
+            raise ClientError(f"{task.file} contains {len(submission.jobs)} jobs; pass a file with one job")
+        job = without_nulls(submission.jobs[0])
+        name = job["metadata"]["name"]
+    else:
+        identity = json.dumps([str(Path.cwd()), task.command, task.env], sort_keys=True)
+        name = generate_name(Path.cwd().name, hashlib.sha256(identity.encode()).hexdigest()[:6])
+    if task.command or not job:
+        job = build_project_job(job, task, name, NAMESPACE)
+    labels = job["metadata"].get("labels", {})
+    annotations = job["metadata"].get("annotations", {})
+    checkpoint = job["spec"].setdefault("checkpoint", {})
+    for values in (labels, annotations):
+        path = values.pop(names.ANNOTATION_CHECKPOINT_PATH, None)
+        if path is not None and checkpoint.setdefault("path", path) != path:
+            raise ClientError(f"{names.ANNOTATION_CHECKPOINT_PATH} and spec.checkpoint.path differ; remove one of them")
+    metadata = {"name": task.resume or task.name or name, "labels": labels, "annotations": annotations}
+    return {key: job[key] for key in ("apiVersion", "kind", "spec")} | {"metadata": metadata | {"namespace": NAMESPACE}}
+
+
+def _refuse_fields(spec: Json) -> None:
+    if spec["nodes"] > 1:
+        raise ClientError(
+            f"the job has {spec['nodes']} nodes, but --local runs one; add --nodes 1, or run the job on Kubernetes"
+            " (see docs/guides/install.md)"
+        )
+    if spec.get("datasets"):
+        raise ClientError(f"spec.datasets fills the volumes of pods, which a local run does not have; {USE_PATHS}")
+    pod = spec.get("podTemplate", {}).get("spec", {})
+    trainer = find_trainer_container({"spec": pod})
+    for mount in trainer.get("volumeMounts", ()):
+        if mount["mountPath"] != "/dev/shm":
+            raise ClientError(
+                f"spec.podTemplate mounts the volume {mount['name']} at {mount['mountPath']}, but a local run has no"
+                f" volumes; {USE_PATHS}"
+            )
+    containers = [container["name"] for container in (*pod.get("initContainers", ()), *pod.get("containers", ()))]
+    if others := [name for name in containers if name != names.CONTAINER]:
+        raise ClientError(
+            f"a local run cannot start the container {others[0]}; run its command yourself, and remove it"
+        )
+    for field, remedy in (("envFrom", "export its variables"), ("workingDir", "change to that directory")):
+        if field in trainer:
+            raise ClientError(f"a local run cannot apply {field} in spec.podTemplate; remove it, and {remedy}")
+
+
+def _build_environ(spec: Json, task: Task) -> dict[str, str]:
+    """Return the environment of this shell with the job's variables, and collect those in `spec.env`."""
+    environ = dict(os.environ)
+    for name, value in task.secrets.items():
+        environ[name] = environ[f"{REDACT_ENV_PREFIX}{name}"] = value
+    entries = (*find_trainer_container(spec.get("podTemplate", {})).get("env", ()), *spec.get("env", ()))
+    spec["env"] = list({entry["name"]: entry for entry in entries if entry["name"] not in task.secrets}.values())
+    for entry in spec["env"]:
+        name = entry["name"]
+        if "valueFrom" in entry:
+            raise ClientError(
+                f"the variable {name} has valueFrom, which needs a cluster; export {name}, and add --secret {name}"
+            )
+        (environ[name],) = expand_command([str(entry.get("value", ""))], environ)
+    return environ
+
+
+def _choose_hardware(spec: Json, task: Task, environ: dict[str, str]) -> None:
+    if task.file is None and not task.gpus:
+        environ[CHOOSES_SIZE] = "1"
+    if spec.get("accelerator", Accelerator.NVIDIA) != Accelerator.NVIDIA:
+        return
+    gpus = len(list_visible_gpus(environ))
+    ranks = spec.get("ranksPerNode", 1)
+    has_asked_for_gpus = task.file is not None or task.gpus or task.accelerator
+    if gpus == 0 and not has_asked_for_gpus:
+        spec["accelerator"] = str(Accelerator.CPU)
+    elif gpus < ranks:
+        raise ClientError(
+            f"the job needs {format_count(ranks, 'NVIDIA GPU')}, but {gpus} can be used here; check nvidia-smi and"
+            f" CUDA_VISIBLE_DEVICES, or add --gpus {gpus}{'' if gpus else ' to train on the CPU'}"
+        )
+
+
+def _remove_field(spec: Json, field: str) -> bool:
+    parent, _, name = field.rpartition(".")
+    owner = spec.get(parent, {}) if parent else spec
+    return bool(owner.pop(name, None))
+
+
+def _resolve_paths(spec: Json, base: Path) -> None:
+    """Make the paths of a job absolute. They are relative to `base`, the directory of its file."""
+    training = spec.get("training", {})
+    for field, owner, path in list_training_files(training, base):
+        if not path.exists():
+            raise ClientError(f"{field} is {owner['path']}, but {path} does not exist; correct the path")
+        owner["path"] = str(path)
+    read_chat_template(training.get("data", {}), base)
+    fields = [(training.get("export", {}), "path"), (spec["checkpoint"], "directory")]
+    pretrained = training.get("model", {}).get("pretrained", "")
+    if pretrained.startswith((".", "~")) or (base / pretrained).is_dir():  # Otherwise it is the ID on a hub.
+        fields.append((training.get("model", {}), "pretrained"))
+    for owner, key in fields:
+        if key in owner and "://" not in owner[key]:
+            owner[key] = str((base / Path(owner[key]).expanduser()).resolve())
+    export = training.get("export", {}).get("path", "")
+    if export.startswith("/"):  # An export needs a volume that outlives the pod. Here, every directory is one.
+        trainer = {"name": names.CONTAINER, "volumeMounts": [{"name": "export", "mountPath": export}]}
+        volume = {"name": "export", "hostPath": {"path": export}}
+        spec["podTemplate"] = {"spec": {"containers": [trainer], "volumes": [volume]}}
+
+
+def _choose_store(spec: Json, directory: Path | None, root: Path) -> None:
+    """Set `checkpoint.path`. A command's saves are already on a disk that lasts, so it needs no store."""
+    checkpoint = spec["checkpoint"]
+    path = checkpoint.get("path", "")
+    if directory is None and path.startswith(PVC_SCHEME):
+        raise ClientError(f"checkpoint.path is {path}, but a local run has no volumes; add --store DIRECTORY")
+    if directory is None and path:
+        return
+    saves = Path(checkpoint.get("directory") or Path.cwd())
+    if "training" in spec or (directory is not None and _find_device(directory) != _find_device(saves)):
+        checkpoint["path"] = str((directory or root).resolve())
+        return
+    unused = [key for key in ("path", "run", "s3", "keep", "transferConcurrency") if checkpoint.pop(key, None)]
+    if directory is not None or unused:
+        report_hint("The store is not used: the command's saves stay where it writes them, without a second copy.")
+
+
+def _find_device(path: Path) -> int:
+    return next(parent for parent in (path, *path.parents) if parent.exists()).stat().st_dev

@@ -1,0 +1,305 @@
+"""The second executor of the planner's decisions. It stands in for the operator, the API server and the kubelet.
+
+A pass observes, plans, persists and acts, as in a cluster. The pod is an agent process, and the cluster has one node
+and no other to move to. Stopping and continuing are a suspension and its end, so a run whose runner was killed is
+first suspended, and that costs it no restart.
+
+The runner has its own thread, because a terminal can block its writer for any length of time.
+"""
+
+import asyncio
+import hmac
+import queue
+import secrets
+import threading
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import IO
+
+import msgspec
+
+from ciuic_agent.guest import GuestAgent
+from ciuic_api import names
+from ciuic_api.runtime.tasks import race, wait_for_event
+from ciuic_api.spec.pod.merge import merge_template
+from ciuic_api.status.job import TERMINAL, State
+from ciuic_api.status.problems import Problem
+from ciuic_api.wire import messages
+from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_operator import planner
+from ciuic_operator.controller.parse_job import parse
+from ciuic_operator.diagnosis.faults import find_faults
+from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
+from ciuic_operator.model.status import is_blocked
+from ciuic_operator.model.world import Job, Node, Pod, World
+from ciuic_operator.outputs.alerts.dispatcher import AlertDispatcher
+from ciuic_operator.outputs.alerts.sender import AlertSender
+from ciuic_operator.outputs.records.recorder import Recorder
+from ciuic_operator.pods import sizing
+from ciuic_operator.pods.agent import Platform, build_agent_config
+from ciuic_operator.runtime.agent_server.auth import Claim, Peer, Refused
+from ciuic_operator.runtime.agent_server.server import AgentServer
+from ciuic_operator.runtime.clock import SteadyClock, system_time
+from ciuic_operator.runtime.errors import NotFound
+from ciuic_operator.runtime.tenant_limits import TenantLimits
+from deepseekjob.cluster.kube import Json
+from deepseekjob.cluster.machine import NODE, Machine, RunDirectory
+from deepseekjob.notices import report_warning
+
+from .release import release_run
+
+PASS_SECONDS = 1.0
+FLUSH_SECONDS = 5.0
+MAX_LOG_BYTES = 64 * 1024**2
+"""The log is rotated at this size, and one older file is kept."""
+MAX_QUEUED_LINES = 100_000
+IDLE_STATES = (*TERMINAL, State.SUSPENDED)
+SUSPENSION = {"spec": {"runPolicy": {"suspend": True}}}
+
+
+def parse_job(body: Json) -> Job:
+    return parse(body, default_image=NODE).job
+
+
+class Runner:
+    """Runs one job until it has finished or stopped. The caller holds the run's lock as `lock_fd`."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        body: Json,
+        environ: Mapping[str, str],
+        lock_fd: int,
+        senders: Sequence[AlertSender] = (),
+    ) -> None:
+        self.job = parse_job(body)
+        self.lines = queue.Queue[str](MAX_QUEUED_LINES)
+        """The agent's new log lines. Those that do not fit are only in the log."""
+        self.agent: GuestAgent | None = None
+        self.exit_code = 1
+        """The exit code of the program, if its failure has ended the job."""
+        self.obstacle: Problem | None = None
+        """What has kept the job from starting. In a cluster, it would wait until a person removes it."""
+        self._machine = machine
+        self._cluster_uid = machine.read_cluster_uid()
+        self._run = machine.get_run(self.job.name)
+        self._given = self._body = body
+        self._environ = environ
+        self._lock_fd = lock_fd
+        self._pod: Pod | None = None
+        self._store: StoreConfig | None = None
+        self._token = ""
+        self._secret = secrets.token_bytes()
+        self._stop_requests = 0
+        self._was_killed = "status" in body and self.job.status.state not in IDLE_STATES
+        self._has_started_ranks = False
+        self._is_disk_failing = False
+        self._now = SteadyClock()
+        self._woken = asyncio.Event()
+        self._receivers = frozenset(sender.receiver.name for sender in senders)
+        self._alerts = AlertDispatcher(senders, system_time)
+        self._recorder = Recorder(_RecordFiles(self._run), lambda uid: self._server.agents(uid), self._now)
+        self._server: AgentServer = AgentServer(
+            admit=self._admit,
+            check=lambda peer: None,
+            is_leader=lambda: True,
+            on_change=lambda uid, urgent: self._woken.set(),
+            on_rejection=lambda code: None,
+            limits=TenantLimits(),
+            on_metrics=self._recorder.add_metrics,
+        )
+        self._loop = asyncio.new_event_loop()
+
+    def start(self) -> Future[None]:
+        """Start the job. The result is ready when no process of the job is left."""
+        requests = {"metadata": self._run.read("requests").get("metadata", {})}  # This drops an old stop request.
+        if (
+            self.job.status.state is State.FAILED
+            and not parse_job(merge_template(self._given, requests)).is_restart_requested
+        ):
+            requests = {"metadata": {"annotations": {names.ANNOTATION_RESTART: self._now().isoformat()}}}
+        self._run.write("requests", requests)
+        self._run.write("job", self._body)
+        return ThreadPoolExecutor(1).submit(self._loop.run_until_complete, self._serve())
+
+    def stop(self, *, at_once: bool = False) -> None:
+        """Save and stop, or kill the ranks at once. Signal handlers and other threads may call this."""
+        self._stop_requests = max(self._stop_requests, 2 if at_once else 1)
+        self._loop.call_soon_threadsafe(self._woken.set)
+
+    async def _serve(self) -> None:
+        port = await self._server.start(0, None, "127.0.0.1")
+        self._platform = Platform(server_url=f"ws://127.0.0.1:{port}{messages.PATH}", cluster=self._cluster_uid)
+        try:
+            await race(self._reconcile(), self._recorder.run(), self._alerts.run())
+        finally:
+            await self._end_agent()
+            if self._store is not None and self.job.status.attempt and self._stop_requests < 2:
+                await asyncio.to_thread(release_run, self._store, self.job.uid)
+            await self._recorder.flush(FLUSH_SECONDS)
+            await self._alerts.flush(FLUSH_SECONDS)
+            await self._server.stop()
+
+    async def _reconcile(self) -> None:
+        while self._stop_requests < 2:
+            self._woken.clear()
+            await self._watch_agent()
+            world = self._observe()
+            plan = planner.plan(world)
+            if not await self._persist(plan):
+                await wait_for_event(self._woken, PASS_SECONDS)
+                continue
+            await self._execute(world, plan)
+
+            status = plan.status
+            if self._was_killed and status.state is State.SUSPENDED:
+                self._was_killed = False
+                continue
+            if status.state in IDLE_STATES and self.agent is None:
+                return
+            self._has_started_ranks |= status.state in (State.STARTING, State.RUNNING)
+            if is_blocked(status) and not self._has_started_ranks and not self._stop_requests:
+                self.obstacle = status.problem or Problem(reason=status.reason, cause=status.message)
+                self.stop()
+            await wait_for_event(self._woken, min(plan.recheck_after, PASS_SECONDS))
+
+    def _observe(self) -> World:
+        body = merge_template(self._given, self._run.read("requests"))
+        if self._stop_requests or self._was_killed:
+            body = merge_template(body, SUSPENSION)
+        if body != self._body:
+            self._body = body
+            self.job = replace(parse_job(body), status=self.job.status)
+        agents = self._server.agents(self.job.uid)
+        return World(
+            now=self._now(),
+            job=self.job,
+            pods=(self._pod,) if self._pod else (),
+            agents=agents,
+            nodes={NODE: Node(name=NODE, ready=True, unreachable=False)},
+            cluster=self._cluster_uid,
+            receivers=self._receivers,
+            owner_alive=any(self._is_owner_running(agent.report) for agent in agents.values()),
+            secret=self._secret,
+            path_secret=self.job.uid.encode(),
+            is_attended=True,
+        )
+
+    def _is_owner_running(self, report: messages.Report) -> bool:
+        """Return whether another local run is writing to this job's run in the store."""
+        owner = report.run.owner if report.run else None
+        if owner is None or owner.uid == self.job.uid:
+            return False
+        pods = self._machine.list_objects("/pods", f"{names.LABEL_JOB_UID}={owner.uid}")
+        return any(pod["status"]["phase"] == "Running" for pod in pods)
+
+    async def _persist(self, plan: Plan) -> bool:
+        """Write the status, and return whether the plan may be carried out. A full disk must not end the training."""
+        if plan.status == self.job.status:
+            return True
+        try:
+            await asyncio.to_thread(self._run.write, "job", self._body | {"status": plan.status.to_json()})
+        except OSError as error:
+            if not self._is_disk_failing:
+                report_warning(f"{error.strerror}: {self._run.path}. Until it can be written, the run cannot restart")
+            self._is_disk_failing = True
+            return plan.status.attempt == self.job.status.attempt
+        self._is_disk_failing = False
+        return True
+
+    async def _execute(self, world: World, plan: Plan) -> None:
+        self.job = replace(self.job, status=plan.status)
+        if plan.status.state is State.FAILED and world.job.status.state is not State.FAILED:
+            code = next((fault.exit_code for fault in find_faults(world) if fault.exit_code), 1)
+            self.exit_code = code if code > 0 else 128 - code
+        # The progress bar needs every report.
+        directives = {uid: msgspec.structs.replace(each, idle_limit_seconds=0) for uid, each in plan.directives.items()}
+        self._server.publish(self.job.uid, directives)
+        self._alerts.observe(self.job)
+        self._recorder.observe(world, plan.status)
+        for action in plan.actions:
+            if isinstance(action, CreatePod):
+                await self._end_agent()
+                self._start_agent(action.incarnation)
+            elif isinstance(action, DeletePod) and self._pod is not None and self._pod.uid == action.uid:
+                self._delete_pod(self._pod, action.grace_seconds)
+
+    # ---- The agent
+
+    def _start_agent(self, incarnation: int) -> None:
+        no_pod: Json = {"volumes": [], "volumeMounts": [], "containers": [], "initContainers": []}
+        config = build_agent_config(self.job, incarnation, self._platform, no_pod, no_pod)
+        config = msgspec.structs.replace(config, excluded_paths=(*config.excluded_paths, self._machine.root.name))
+        self._store = config.store
+        self._token = secrets.token_urlsafe()
+        self.agent = GuestAgent(self._run.path, config, self._environ, self._token, self._lock_fd)
+        self._log_writer = threading.Thread(target=self._write_log, args=(self.agent.output,), daemon=True)
+        self._log_writer.start()
+        name = names.pod_name(self.job.name, 0, incarnation)
+        pod = Pod(name=name, uid=name, slot=0, incarnation=incarnation, phase="Running", node=NODE)
+        self._pod = replace(pod, created_at=self._now(), running_since=self._now())
+
+    def _delete_pod(self, pod: Pod, grace_seconds: int | None) -> None:
+        if grace_seconds is None:
+            grace_seconds = sizing.termination_grace_seconds(self.job)
+        deadline = self._now() + timedelta(seconds=grace_seconds)
+        self._pod = replace(pod, deleting=True, deletion_deadline=min(deadline, pod.deletion_deadline or deadline))
+        if self.agent is not None:
+            self.agent.terminate()
+        self._woken.set()
+
+    async def _watch_agent(self) -> None:
+        """Record the agent's exit, and kill it at the end of its grace period."""
+        pod = self._pod
+        if pod is None:
+            return
+        code = self.agent.poll() if self.agent is not None else None
+        is_overdue = pod.deletion_deadline is not None and self._now() >= pod.deletion_deadline
+        if code is not None or is_overdue:
+            await self._end_agent()
+            phase = "Succeeded" if code == 0 else "Failed"
+            self._pod = replace(pod, phase=phase, exit_code=code, running_since=None)
+        if pod.deleting and self.agent is None:
+            self._server.forget_pod(self.job.uid, pod.uid)
+            self._pod = None
+
+    async def _end_agent(self) -> None:
+        if self.agent is not None:
+            await asyncio.to_thread(self.agent.close)
+            await asyncio.to_thread(self._log_writer.join, FLUSH_SECONDS)
+            self.agent = None
+
+    async def _admit(self, claim: Claim) -> Peer:
+        pod = self._pod
+        if pod is None or not hmac.compare_digest(claim.token.encode(errors="replace"), self._token.encode()):
+            raise Refused(401, "bad-token", "the token is invalid", claim.remote)
+        job = {"namespace": self.job.namespace, "job": self.job.name, "job_uid": self.job.uid}
+        return Peer(pod_uid=pod.uid, pod_name=pod.name, slot=0, incarnation=pod.incarnation, **job)
+
+    def _write_log(self, output: IO[bytes]) -> None:
+        """Add the time to each line, as the kubelet does, until the agent has exited."""
+        for line in output:
+            with suppress(OSError), self._run.log.open("ab") as log:
+                log.write(f"{datetime.now(UTC).isoformat()} ".encode() + line.removesuffix(b"\n") + b"\n")
+                if log.tell() > MAX_LOG_BYTES:
+                    self._run.log.replace(self._run.rotated_log)
+            with suppress(queue.Full):
+                self.lines.put_nowait(line.decode(errors="replace").removesuffix("\n"))
+        self._loop.call_soon_threadsafe(self._woken.set)
+
+
+class _RecordFiles:
+    def __init__(self, run: RunDirectory) -> None:
+        self._run = run
+
+    async def get_record(self, namespace: str, name: str) -> Json:
+        if record := await asyncio.to_thread(self._run.read, name):
+            return record
+        raise NotFound(name)
+
+    async def apply_record(self, body: Json) -> None:
+        with suppress(OSError):  # The next status reports this.
+            await asyncio.to_thread(self._run.write, body["metadata"]["name"], body)

@@ -1,0 +1,122 @@
+"""`selftest --local`: the checks of the self-test on this machine, and a report that is safe to publish."""
+
+import json
+import os
+import platform
+import re
+import signal
+import socket
+import statistics
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+
+from ciuic.ipc.progress import ProgressReader
+from ciuic.protocol.units import format_bytes
+from ciuic_agent.health.gpu_selection import list_visible_gpus, read_driver_version
+from ciuic_cli.common.console import print_hint
+from ciuic_cli.selftest.checks import CheckResult, Result, SelfTest
+from ciuic_cli.selftest.job import build_test_job
+from ciuic_store.redaction import redact_bytes, register_environment
+from deepseekjob import Task
+from deepseekjob.cluster.job_summary import JobSummary, read_preflight
+from deepseekjob.cluster.kube import Json
+from deepseekjob.cluster.machine import Machine
+from deepseekjob.errors import ClientError
+
+from .foreground import lock_run, prepare_run
+from .manifest import build_local_job
+from .runner import Runner
+
+NAME = "selftest"
+PACKAGES = ("deepseekjob", "torch", "deepspeed", "transformers", "peft")
+GPU_BATCH = {"sequenceLength": 1024, "microBatchSize": 8}
+"""With a smaller batch, the workspaces of CUDA libraries would hide an error in the memory estimate."""
+
+
+class LocalSelfTest(SelfTest):
+    """Starts the test job with its files in `root`. Call `close` to end it."""
+
+    def __init__(self, root: Path, accelerator: str | None, ranks: int, timeout_seconds: float) -> None:
+        self._gpus = list_visible_gpus(os.environ)
+        accelerator = accelerator or ("nvidia" if self._gpus else "cpu")
+        job = build_test_job({"name": NAME}, {"nodes": 1, "ranksPerNode": ranks, "accelerator": accelerator})
+        if accelerator != "cpu":
+            job["spec"]["training"] |= GPU_BATCH
+        self._machine = Machine(root)
+        self._local = build_local_job(Task(file=job, env={"CIUIC_JSON_LOG_DIR": str(root)}), root)
+        self._run = self._machine.create_run(NAME)
+        self._lock_fd = lock_run(self._run)
+        super().__init__(self._machine, self._start_runner(), timeout_seconds, lambda text: print_hint(f"  {text}"))
+
+    def _start_runner(self) -> Json:
+        body = prepare_run(self._run, self._local.body)
+        self._runner = Runner(self._machine, body, self._local.environ, self._lock_fd)
+        self._result = self._runner.start()
+        return body
+
+    def close(self) -> None:
+        self._runner.stop(at_once=True)
+        self._result.result()
+        os.close(self._lock_fd)
+
+    def _list_checks(self) -> dict[str, Callable[[], Result]]:
+        checks = super()._list_checks()
+        del checks["bandwidth"], checks["transport"]
+        return checks | {"speed": self._check_speed, "memory": self._check_memory}
+
+    def _refresh(self) -> JobSummary:
+        if self._runner.obstacle is not None:
+            raise ClientError(self._runner.obstacle.describe())
+        return super()._refresh()
+
+    def _send_signal(self, job: JobSummary, rank: int, name: str) -> None:
+        assert self._runner.agent is not None
+        progress = ProgressReader(self._runner.agent.scratch_dir / f"attempt-{job.attempt}/progress-{rank:05d}").read()
+        assert progress is not None
+        os.kill(progress.pid, signal.Signals[name])
+
+    def _resume(self) -> None:
+        self._result.result()
+        self._start_runner()
+
+    def _read_records(self, kind: str) -> list[Json]:
+        records = []
+        for line in (self._machine.root / "rank-00000.jsonl").read_text().splitlines():
+            with suppress(ValueError):  # A killed rank can leave half a line.
+                records.append(json.loads(line))
+        return [record for record in records if record["kind"] == kind]
+
+    def _check_speed(self) -> Result:
+        start = self._read_records("start")[0]
+        speed = statistics.median(step["tokens_per_second"] for step in self._read_records("step"))
+        model = f"{start['parameters']:,} parameters in {start['precision']}"
+        return Result(CheckResult.PASS, f"{speed:,.0f} tokens/s with {model}. Kernels: {', '.join(start['kernels'])}.")
+
+    def _check_memory(self) -> Result:
+        estimated_bytes = self._read_records("start")[0]["estimated_memory_bytes"]
+        measured_bytes = max(step["memory_bytes"] for step in self._read_records("step"))
+        detail = f"Measured {format_bytes(measured_bytes)}, estimated {format_bytes(estimated_bytes)}."
+        if self._job["spec"]["accelerator"] == "cpu":
+            return Result(CheckResult.PASS, f"{detail} On a CPU, only the measurement includes the libraries.")
+        return Result(CheckResult.PASS if measured_bytes <= estimated_bytes else CheckResult.WARN, detail)
+
+    def format_report(self, results: dict[str, Result]) -> str:
+        """Return the versions and the results, without the names of the host, its user and its GPUs' IDs."""
+        facts = {"system": platform.platform(), "python": platform.python_version()}
+        for package in PACKAGES:
+            with suppress(metadata.PackageNotFoundError):
+                facts[package] = metadata.version(package)
+        for fact in read_preflight(self._job).get("facts", ()):
+            if fact["name"].lower() in ("cuda", "nccl"):
+                facts[fact["name"]] = fact["value"]
+        facts["driver"] = read_driver_version() or "none"
+        facts["GPUs"] = ", ".join(f"{gpu.name} ({format_bytes(gpu.memory_bytes)})" for gpu in self._gpus) or "none"
+        facts["ranks"] = f"{self._job['spec']['ranksPerNode']} ({self._job['spec']['accelerator']})"
+        register_environment(os.environ)
+        private_words = rf"GPU-[0-9a-f-]{{8,}}|\b{re.escape(socket.gethostname())}\b|(?<![\w.])/\S*/"
+        for check, result in results.items():
+            detail = re.sub(private_words, "...", redact_bytes(result.detail.encode()).decode())
+            facts[check] = f"{result.outcome}  {' '.join(detail.split())}"
+        return "".join(f"{name:<14}{value}\n" for name, value in facts.items())

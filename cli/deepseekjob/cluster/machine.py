@@ -1,0 +1,241 @@
+"""The runs of `run --local`, behind the interface of a cluster, so that every view works on them.
+
+    deepseekjob-runs/
+      state/NAME/    the job with its status, its records and its log
+      local/NAME/    the default store of the built-in trainer, with its checkpoints and its export
+
+The runner holds the lock of its state directory, and is the only writer of the job. Other commands leave their requests
+in a separate file. The views see one pod, whose log continues across all agents of the run.
+"""
+
+import json
+import os
+import platform
+import shutil
+import time
+import uuid
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NoReturn
+
+from ciuic_api import PLURAL, names
+from ciuic_api.reasons import Reason
+from ciuic_api.records import RECORD_PLURAL
+from ciuic_api.spec.job_class import JobClass
+from ciuic_api.spec.pod.merge import merge_template
+from ciuic_api.status.job import TERMINAL, State
+from deepseekjob.errors import ClientError, NotFoundError
+from deepseekjob.notices import report_hint
+
+from .job_summary import read_status
+from .kube import Cluster, Json
+from .liveness import LEASE_PATH
+
+ROOT_ENV = "DEEPSEEKJOB_RUNS"
+NAMESPACE = "local"
+NODE = "localhost"
+POLL_SECONDS = 0.1
+
+
+def require_linux() -> None:
+    if platform.system() != "Linux":
+        raise ClientError(f"--local needs Linux, but this is {platform.system()}; use a Linux machine or a cluster")
+
+
+def find_root() -> Path:
+    """Return the directory of the local runs. It is not in the home directory, which is small on rented machines."""
+    return Path(os.environ.get(ROOT_ENV) or "deepseekjob-runs").expanduser().absolute()
+
+
+@dataclass(frozen=True)
+class RunDirectory:
+    """The state of one local run."""
+
+    path: Path
+
+    @property
+    def log(self) -> Path:
+        return self.path / "log"
+
+    @property
+    def rotated_log(self) -> Path:
+        return self.path / "log.1"
+
+    def read(self, name: str) -> Json:
+        """Return a document, which is empty if it does not exist. Raises ClientError."""
+        try:
+            return dict(json.loads((self.path / f"{name}.json").read_bytes()))
+        except FileNotFoundError:
+            return {}
+        except ValueError as error:
+            raise ClientError(f"{name}.json is damaged ({error}); move {self.path} away") from error
+
+    def write(self, name: str, document: Json) -> None:
+        """Replace a document, so that a power failure leaves the old or the new one. Raises OSError."""
+        partial = self.path / f"{name}.partial"
+        with partial.open("w") as file:
+            file.write(json.dumps(document))
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(self.path / f"{name}.json")
+
+    def try_lock(self, *, shared: bool = False) -> int | None:
+        """Return a file descriptor that holds the run's lock, or None if another process holds it."""
+        import fcntl  # Windows lacks it.
+
+        descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(descriptor)
+            return None
+        return descriptor
+
+    def is_running(self) -> bool:
+        descriptor = self.try_lock(shared=True)
+        if descriptor is not None:
+            os.close(descriptor)
+        return descriptor is None
+
+
+class Machine(Cluster):
+    """Answers the requests of the views from the directory of the local runs."""
+
+    is_local = True
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(None, NAMESPACE, names.LOCAL_OPTION)
+        self.root = root
+
+    def create_run(self, name: str) -> RunDirectory:
+        """Create the state directory of a run, unless it exists. Only its owner can read it."""
+        if not self.root.exists():
+            self.root.mkdir(parents=True, exist_ok=True)
+            (self.root / ".gitignore").write_text("*\n")  # This also keeps it out of the uploads of `run`.
+        run = self.get_run(name)
+        run.path.mkdir(0o700, parents=True, exist_ok=True)
+        return run
+
+    def get_run(self, name: str) -> RunDirectory:
+        if not names.OBJECT_NAME.fullmatch(name):
+            raise NotFoundError(f"{name!r} is not the name of a run; `deepseekjob list --local` lists the runs")
+        return RunDirectory(self.root / "state" / name)
+
+    def read_cluster_uid(self) -> str:
+        link = self.root / "id"
+        with suppress(FileExistsError):
+            link.symlink_to(str(uuid.uuid4()))  # Unlike a file, a link is created with its content.
+        return link.readlink().name
+
+    def with_namespace(self, namespace: str) -> Cluster:
+        return self
+
+    def lacks_namespace(self) -> bool:
+        return False
+
+    def find_class(self, requested: str | None = None) -> JobClass:
+        return JobClass(NAMESPACE, {"checkpoint": {"path": str(self.root)}})
+
+    def get_job(self, name: str) -> Json:
+        run = self.get_run(name)
+        job = run.read("job")
+        if not job:
+            raise NotFoundError(f"there is no run {name} in {self.root}; `deepseekjob list --local` lists the runs")
+        job = merge_template(job, run.read("requests"))
+        status = read_status(job).model_copy(update={"next_incarnation": 1})
+        if status.state not in TERMINAL and not run.is_running():  # A killed runner could not record this.
+            job["spec"].setdefault("runPolicy", {})["suspend"] = True
+            message = "The run is stopped. To continue it, repeat its `deepseekjob run --local` command."
+            stopped = {"state": State.SUSPENDED, "reason": str(Reason.SUSPENDED), "message": message, "ready_pods": 0}
+            status = status.model_copy(update=stopped | dict.fromkeys(("problem", "wait", "eta_seconds")))
+        return job | {"status": json.loads(names.localize_commands(json.dumps(status.to_json())))}
+
+    def list_objects(self, path: str, selector: str = "") -> list[Json]:
+        objects = [self.get_job(file.parent.name) for file in sorted(self.root.glob("state/*/job.json"))]
+        if path.endswith("/pods"):
+            objects = [self._describe_pod(job) for job in objects]
+        elif not path.endswith(f"/{PLURAL}"):
+            self._call()
+        for term in filter(None, selector.split(",")):
+            key, _, value = term.replace("==", "=").partition("=")
+            if not value or key.endswith("!"):
+                raise ClientError(f"--selector is {selector!r}; for local runs, write KEY=VALUE")
+            objects = [body for body in objects if body["metadata"]["labels"].get(key) == value]
+        return objects
+
+    def list_pods(self, job: Json) -> list[Json]:
+        return [self._describe_pod(job)]
+
+    def _describe_pod(self, job: Json) -> Json:
+        metadata = job["metadata"]
+        labels = {
+            names.LABEL_JOB: metadata["name"],
+            names.LABEL_JOB_UID: metadata["uid"],
+            names.LABEL_SLOT: "0",
+            names.LABEL_INCARNATION: "0",
+        }
+        is_running = self.get_run(metadata["name"]).is_running()
+        state = {"running": {}} if is_running else {"terminated": {"reason": "Exited"}}
+        status = {
+            "phase": "Running" if is_running else "Succeeded",
+            "containerStatuses": [{"name": names.CONTAINER, "state": state}],
+        }
+        return {"metadata": metadata | {"labels": labels}, "spec": {"nodeName": NODE}, "status": status}
+
+    def get_object(self, path: str, query: dict[str, str] | None = None) -> Json:
+        if path == LEASE_PATH:
+            return {"metadata": {"annotations": {names.ANNOTATION_CLUSTER: self.read_cluster_uid()}}}
+        name = path.partition(f"/{RECORD_PLURAL}/")[2]
+        for file in self.root.glob(f"state/*/{name}.json"):
+            return RunDirectory(file.parent).read(name)
+        raise NotFoundError(f"{self.root} has no {path}")
+
+    def log_lines(
+        self, pod: str, follow: bool = False, previous: bool = False, tail: int | None = None, timestamps: bool = False
+    ) -> Iterator[str]:
+        lines = _read_log(self.get_run(pod), follow)
+        for line in lines if tail is None else deque(lines, tail):
+            text = line.decode(errors="replace").removesuffix("\n")
+            yield text if timestamps else text.partition(" ")[2]
+
+    def delete_job(self, name: str, uid: str | None = None) -> None:
+        run = self.get_run(name)
+        descriptor = run.try_lock()
+        if descriptor is None:
+            raise ClientError(f"run {name} is still running; stop it first with `deepseekjob stop --local {name}`")
+        shutil.rmtree(run.path)
+        os.close(descriptor)
+
+    def suspend(self, job: Json, suspended: bool) -> None:
+        if not suspended:
+            raise ClientError("a local run has no operator to resume it; repeat its `deepseekjob run --local` command")
+        super().suspend(job, suspended)
+
+    def _patch_job(self, job: Json, body: Json) -> None:
+        run = self.get_run(job["metadata"]["name"])
+        run.write("requests", merge_template(run.read("requests"), body))
+        if not run.is_running():
+            report_hint("This takes effect when you repeat the run's `deepseekjob run --local` command.")
+
+    def _call(self, *_arguments: Any, **_options: Any) -> NoReturn:
+        raise ClientError("this command needs a Kubernetes cluster, and does not work on local runs")
+
+    _start_command = _call
+
+
+def _read_log(run: RunDirectory, follow: bool) -> Iterator[bytes]:
+    """Yield the complete lines of a run's log. With `follow`, continue until the run ends or the log is rotated."""
+    with suppress(FileNotFoundError), run.rotated_log.open("rb") as file:
+        yield from file
+    with suppress(FileNotFoundError), run.log.open("rb") as file:
+        while True:
+            may_grow = follow and run.is_running() and os.path.samestat(run.log.stat(), os.fstat(file.fileno()))
+            while (line := file.readline()).endswith(b"\n"):
+                yield line
+            if not may_grow:
+                return
+            file.seek(-len(line), os.SEEK_CUR)
+            time.sleep(POLL_SECONDS)

@@ -1,0 +1,125 @@
+"""What `run --local` makes of a job file, and when it continues a run."""
+
+import json
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ciuic_api import API_VERSION, KIND
+from ciuic_api.names import LOCAL_OPTION, localize_commands
+from ciuic_api.reasons import Reason, suggest_command
+from ciuic_cli.local import manifest
+from ciuic_cli.local.alerts import read_senders
+from ciuic_cli.local.continuation import continue_or_begin, describe_inputs
+from deepseekjob import ClientError, Task
+
+Json = dict[str, Any]
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
+SCRIPT = {"command": ["python", "train.py"]}
+SECRET = {"env": [{"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "keys", "key": "key"}}}]}
+MOUNT = {"name": "trainer", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
+SAVED = {"lastCheckpoint": {"step": 5, "attempt": 1, "tier": "Directory", "at": "2030-01-01T00:00:00Z"}}
+
+
+@pytest.fixture(autouse=True)
+def hints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    collected: list[str] = []
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(manifest, "report_hint", collected.append)
+    monkeypatch.setattr(manifest, "list_visible_gpus", lambda environ: ["GPU"])
+    Path("jobs").mkdir()
+    return collected
+
+
+def build(spec: Json, **options: Any) -> manifest.LocalJob:
+    job = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "job"}, "spec": {"nodes": 1} | spec}
+    Path("jobs/job.yaml").write_text(json.dumps(job))
+    return manifest.build_local_job(Task(file="jobs/job.yaml", **options), Path("runs").absolute())
+
+
+@pytest.mark.parametrize(
+    ("spec", "remedy"),
+    [
+        ({"nodes": 2}, "Kubernetes"),
+        ({"ranksPerNode": 8}, "--gpus 1"),
+        (SECRET, "--secret KEY"),
+        ({"podTemplate": {"spec": {"containers": [MOUNT], "volumes": [{"name": "data"}]}}}, "paths on this machine"),
+        ({"checkpoint": {"path": "pvc://claim/runs"}}, "--store DIRECTORY"),
+        ({"checkpoint": {"pattern": "*.pt"}}, "set that too"),
+        ({"wachdog": {}}, "did you mean watchdog"),
+    ],
+)
+def test_job_that_cannot_run_here_is_refused_with_a_remedy(spec: Json, remedy: str) -> None:
+    with pytest.raises(ClientError, match=remedy):
+        build(SCRIPT | spec)
+
+
+def test_pod_fields_are_listed_once(hints: list[str]) -> None:
+    build(SCRIPT | {"image": "mine", "resources": {"limits": {"memory": "1Gi"}}})
+    assert hints == ["Not applied, because they only concern pods: image, resources."]
+
+
+def test_secret_reaches_the_ranks_but_not_the_state() -> None:
+    job = build(SCRIPT | SECRET, secrets={"KEY": "a long password"})
+    assert job.environ["KEY"] == "a long password" and "password" not in json.dumps(job.body)
+
+
+def test_paths_are_relative_to_the_file_and_the_store_to_the_shell(tmp_path: Path) -> None:
+    Path("jobs/chat.jsonl").touch()
+    Path("jobs/base").mkdir()
+    training = {"model": {"pretrained": "base"}, "data": {"path": "chat.jsonl"}, "export": {"path": "out"}}
+    training |= {"epochs": 1, "sequenceLength": 64}
+    spec = build({"training": training, "checkpoint": {"path": "s3://bucket"}}, store="store").body["spec"]
+    assert spec["training"]["model"]["pretrained"] == f"{tmp_path}/jobs/base"
+    assert spec["training"]["data"]["path"] == f"{tmp_path}/jobs/chat.jsonl"
+    assert spec["training"]["export"]["path"] == f"{tmp_path}/jobs/out"
+    assert spec["checkpoint"]["path"] == f"{tmp_path}/store"
+
+
+def test_saves_of_a_command_are_not_copied_to_the_same_disk(hints: list[str]) -> None:
+    job = build(SCRIPT | {"checkpoint": {"path": "s3://bucket"}}, store="store")
+    assert job.body["spec"]["checkpoint"] == {} and "store is not used" in hints[0]
+
+
+def test_only_the_same_command_has_the_same_name() -> None:
+    jobs = [manifest.build_local_job(Task(command=["train", rate]), Path()) for rate in ("0.1", "0.1", "0.2")]
+    first, same, other = (job.body["metadata"]["name"] for job in jobs)
+    assert first == same != other
+
+
+def begin(spec: Json, previous: Json, *, is_forced: bool = False) -> Json:
+    body = build(spec).body
+    return continue_or_begin(body | {"inputs": describe_inputs(body["spec"])}, previous, NOW, is_forced=is_forced)
+
+
+@pytest.mark.parametrize("command", [["train", "sft.yaml"], ["train", "--config=sft.yaml"], ["sh", "-c", "a sft.yaml"]])
+def test_edited_configuration_is_not_continued_silently(command: list[str]) -> None:
+    spec = {"command": command}
+    Path("sft.yaml").write_text("rate: 1")
+    previous = begin(spec, {}) | {"status": SAVED}
+    assert "status" in begin(spec | {"runPolicy": {"activeDeadlineSeconds": 60}}, previous)
+    Path("sft.yaml").write_text("rate: 2")
+    with pytest.raises(ClientError, match=r"sft\.yaml changed"):
+        begin(spec, previous)
+    assert begin(spec, previous, is_forced=True)["metadata"]["uid"] == previous["metadata"]["uid"]
+
+
+@pytest.mark.parametrize("status", [{"state": "Failed"}, SAVED | {"state": "Complete"}])
+def test_command_without_unfinished_progress_starts_again(status: Json) -> None:
+    assert "status" not in begin(SCRIPT, begin(SCRIPT, {}) | {"status": status})
+
+
+def test_receiver_with_only_a_secret_name_is_refused() -> None:
+    Path("values.yaml").write_text("alerts: {receivers: [{name: me, type: wecom, secretName: mine}]}")
+    with pytest.raises(ClientError, match="add `url`"):
+        read_senders(Path("values.yaml"))
+
+
+def test_no_reason_advises_kubectl() -> None:
+    for reason in Reason:
+        remedy = reason.entry.remedy
+        texts = [localize_commands(text) for text in (remedy.en, remedy.zh)] if remedy else []
+        texts.append(suggest_command(reason, "local", "job", options=LOCAL_OPTION) or "")
+        assert not any("kubectl" in text or "-n local" in text for text in texts), reason
