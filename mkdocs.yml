@@ -51,7 +51,7 @@ nav:
       - Manage jobs and get results: guides/manage-jobs.md
       - Install: guides/install.md
       - Upgrade: guides/upgrade.md
-      - One GPU machine: guides/one-gpu-machine.md
+      - Train on one machine: guides/one-machine.md
       - First day on GPUs: guides/first-day-on-gpus.md
   - Topics:
       - Your own script:
@@ -109,6 +109,7 @@ nav:
       - design/saves.md
       - design/trainer.md
       - design/placement.md
+      - design/local-runs.md
       - design/tenants-and-upgrades.md
       - design/tools-and-tests.md
       - Contributing: source/CONTRIBUTING.md
@@ -130,5 +131,5 @@ nav:
       - zh/guides/manage-jobs.md
       - zh/guides/install.md
       - zh/guides/upgrade.md
-      - zh/guides/one-gpu-machine.md
+      - zh/guides/one-machine.md
       - zh/guides/first-day-on-gpus.md

@@ -7,8 +7,8 @@ body:
   - type: textarea
     id: report
     attributes:
-      label: report.txt
-      description: The section "Send us a report" of docs/guides/one-gpu-machine.md has the command that writes this file.
+      label: deepseekjob-report.txt
+      description: The section "Send us a report" of docs/guides/one-machine.md has the command that writes this file.
       render: text
     validations:
       required: true
@@ -16,7 +16,7 @@ body:
     id: cluster
     attributes:
       label: Cluster and network
-      placeholder: k3s on one machine, or 4 nodes with InfiniBand
+      placeholder: A rented container, or 4 nodes with InfiniBand
   - type: textarea
     id: problems
     attributes:
