@@ -15,8 +15,13 @@ from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.fingerprint import describe_differences
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Owner, RunState, StoreState
-from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreRejectedError, StoreUnreachableError
-from ciuic_store.backends.s3 import CONNECT_SECONDS
+from ciuic_store.backends.base import (
+    CONNECT_SECONDS,
+    ObjectNotFoundError,
+    StoreError,
+    StoreRejectedError,
+    StoreUnreachableError,
+)
 from ciuic_store.manifest import DamagedCheckpointError, merge_attempts, sort_for_restore
 from ciuic_store.redaction import redact
 from ciuic_store.repository import CheckpointRepository

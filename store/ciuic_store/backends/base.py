@@ -22,6 +22,7 @@ from ciuic_store.manifest import list_blocks
 from ciuic_store.snapshots import checksum
 
 Result = TypeVar("Result")
+CONNECT_SECONDS = 3
 PART_BYTES = 8 * 1024**2
 MAX_PARTS = 10_000
 """S3 accepts at most this many parts, so larger objects use a multiple of PART_BYTES."""

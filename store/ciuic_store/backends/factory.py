@@ -5,11 +5,14 @@ from pathlib import Path
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH, StoreConfig
 from ciuic_store.backends.base import Store
 from ciuic_store.backends.directory import DirectoryStore
-from ciuic_store.backends.s3 import S3Store
 
 
 def open_store(config: StoreConfig) -> Store:
-    return S3Store(config) if config.directory is None else DirectoryStore(config)
+    if config.directory is not None:
+        return DirectoryStore(config)
+    from ciuic_store.backends.s3 import S3Store  # Importing boto3 would delay the start of every job.
+
+    return S3Store(config)
 
 
 def parse_url(

@@ -22,6 +22,7 @@ from urllib3.exceptions import HTTPError
 
 from ciuic_api.wire.agent_config import ADDRESSING, StoreConfig
 from ciuic_store.backends.base import (
+    CONNECT_SECONDS,
     MAX_PARTS,
     PART_BYTES,
     CopySource,
@@ -44,7 +45,6 @@ from ciuic_store.backends.credentials import create_session
 from ciuic_store.backends.transfers import RequestBody, TransferCanceledError, bypass_socket_wrappers
 from ciuic_store.redaction import redact
 
-CONNECT_SECONDS = 3
 READ_SECONDS = 10
 SEND_SECONDS = 20
 """Sending a part may stall for this long on a busy store. urllib3 uses the same value as the connect timeout."""
