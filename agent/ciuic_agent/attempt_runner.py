@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from ciuic.ipc import messages
 from ciuic_agent import supervisor
@@ -22,13 +23,13 @@ from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.diagnostics.recorder import DiagnosticsRecorder
 from ciuic_agent.health.gpu import GpuMonitor
+from ciuic_agent.health.gpu_selection import GuestGpus
 from ciuic_agent.interpreter import activate_packages
 from ciuic_agent.log_upload import LogUploader
 from ciuic_agent.peers.missing_files import MissingFiles
 from ciuic_agent.pod_state import AttemptMarker, PodState
 from ciuic_agent.preflight.gpus import is_device_error
 from ciuic_agent.preflight.runner import PreflightRunner
-from ciuic_agent.project.preparation import Project
 from ciuic_agent.ranks import cleanup
 from ciuic_agent.ranks.entry_script import hash_entry_script
 from ciuic_agent.ranks.group import RankGroup
@@ -45,6 +46,9 @@ from ciuic_api.wire.messages import (
     EntryScript,
     GpuFault,
 )
+
+if TYPE_CHECKING:
+    from ciuic_agent.project.preparation import Project
 
 logger = logging.getLogger(__name__)
 
@@ -87,8 +91,12 @@ class AttemptRunner:
         self.project: Project | None = None
         has_inputs = config.code_digest or config.datasets
         if has_inputs and checkpoints.store is not None:
+            from ciuic_agent.project import preparation  # Its imports would delay the start of every job.
+
             environ = launcher.filter_environ()
-            self.project = Project(config, environ, checkpoints.store, checkpoints.inputs, wakeup.set_threadsafe)
+            self.project = preparation.Project(
+                config, environ, checkpoints.store, checkpoints.inputs, wakeup.set_threadsafe
+            )
         self._missing_files = MissingFiles(Path(config.working_directory or Path.cwd()), self._ask_first_pod)
         self.entry_script: EntryScript | None = None
         self.preflight = PreflightRunner(
@@ -99,7 +107,8 @@ class AttemptRunner:
             threads=threads,
             on_change=wakeup.set,
         )
-        self.gpus = GpuMonitor(wakeup.set_threadsafe)
+        find_gpus = GuestGpus(config, setup.environ, self.ranks.read_used_gpus).find if config.is_guest else None
+        self.gpus = GpuMonitor(wakeup.set_threadsafe, find_gpus)
         self.diagnostics = DiagnosticsRecorder(checkpoints.store, threads, wakeup.set, self.gpus.get_diagnostics)
         self._log_uploader: LogUploader | None = None
         if checkpoints.store is not None and launcher.trackers:

@@ -15,6 +15,7 @@ import psutil
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR
 from ciuic_agent import log, prctl
+from ciuic_agent.interpreter import link_rank_package
 from ciuic_agent.ranks import processes
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.ranks.parents import Standby
@@ -45,6 +46,7 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
         sys.exit(f"{agent_config.ENV} is not set. The agent only runs in pods created by the DeepSeekJob operator.")
     config = agent_config.decode(text)
     register_environment(environ)
+    environ = hide_unassigned_gpus(environ, len(list(Path("/dev").glob("nvidia[0-9]*"))))
     if config.archived_job is not None:
         log.keep_backlog()
     log.configure_logging()
@@ -59,12 +61,22 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
         launcher.caches.prepare(mount_points)
         if config.command and config.startup_hook:
             install_pth_files(environ.get("PATH", os.defpath), mount_points)
+    if config.is_guest:
+        link_rank_package(launcher.packages_dir)
     survivors = processes.Survivors()
     standby = None
     if config.prefork and not config.command:
         standby = Standby(launcher, survivors)
         standby.start()
     return AgentSetup(config, environ, launcher, survivors, standby)
+
+
+def hide_unassigned_gpus(environ: Mapping[str, str], device_count: int) -> Mapping[str, str]:
+    """Limit CUDA to the assigned GPUs. In a privileged pod, the ranks would otherwise use the node's first ones."""
+    assigned = environ.get("NVIDIA_VISIBLE_DEVICES", "")
+    if assigned.startswith("GPU-") and len(assigned.split(",")) < device_count:
+        return {"CUDA_VISIBLE_DEVICES": assigned, **environ}
+    return environ
 
 
 def _configure_process(config: agent_config.AgentConfig) -> None:

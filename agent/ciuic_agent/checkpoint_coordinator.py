@@ -71,7 +71,8 @@ class CheckpointCoordinator:
         """The digest of each file of the uploaded code by its path. The job's `Project` fills this in."""
         self._script: ScriptSource | None = None
         self.source, self.replicator, layout = self._create_source()
-        self.peers = PeerMonitor(heartbeat.create_identity(), pod.launcher.address, self.replicator)
+        identity = None if pod.config.is_guest else heartbeat.create_identity()
+        self.peers = PeerMonitor(identity, pod.launcher.address, self.replicator)
         self.handoff = HandoffReceiver(layout, on_change)
         self._directive_at = time.monotonic()
         self._upload_pending_at: float | None = None
@@ -258,6 +259,11 @@ class CheckpointCoordinator:
         """Tell the source that the ranks of the current attempt, if there were any, write nothing more."""
         if self._script is not None and self._ranks_started_at is not None:
             self._script.handle_ranks_exited(ending)
+
+    def free_hidden_files(self) -> None:
+        """Free the space that the agent holds beside a script's saves, before it exits. This blocks."""
+        if self._script is not None:
+            self._script.free_hidden_files()
 
     def list_missing_results(self) -> list[str]:
         """Return the paths that a script has left after its success, and that are not in the store."""

@@ -1,11 +1,12 @@
 """The container's termination message."""
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
 from ciuic_store.redaction import redact_bytes
 
-TERMINATION_LOG = Path("/dev/termination-log")
+TERMINATION_LOG = Path(os.environ.get("CIUIC_TERMINATION_PATH") or "/dev/termination-log")
 
 
 def report_fatal_error(error: Exception) -> None:

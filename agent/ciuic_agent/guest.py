@@ -64,7 +64,10 @@ class GuestAgent:
             "CIUIC_TOKEN_PATH": str(self.scratch_dir / "token"),
             "CIUIC_MEMORY_PATH": str(memory_dir),
             "CIUIC_DISK_PATH": str(disk_dir),
+            "CIUIC_TERMINATION_PATH": os.devnull,
         }
+        if config.training is not None:
+            environ = {**_locate_hub_caches(environ), **environ}
         self._process = subprocess.Popen(
             [*reaper.ISOLATED_PYTHON, "-m", reaper.__name__, *self._directories],
             env={**environ, **variables},
@@ -92,6 +95,15 @@ class GuestAgent:
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(reaper.KILL_TIMEOUT_SECONDS)
         _clean_up(self._directories)
+
+
+def _locate_hub_caches(environ: Mapping[str, str]) -> dict[str, str]:
+    """Name the user's usual model caches. Without these variables, the built-in trainer prefers the job's cache."""
+    home = environ.get("HOME", "")
+    if not os.access(home, os.W_OK):
+        return {}
+    caches = environ.get("XDG_CACHE_HOME") or f"{home}/.cache"
+    return {"HF_HOME": f"{caches}/huggingface", "MODELSCOPE_CACHE": f"{home}/.cache/modelscope"}
 
 
 def remove_leftovers(directory: Path) -> None:

@@ -16,6 +16,7 @@ from ciuic_api.wire.agent_config import AgentConfig
 
 TRAINER_PYTHON = "/opt/ciuic/venv/bin/python"
 """The trainer image's interpreter, which must also be found if the pod overrides PATH."""
+PACKAGES_DIR = Path(ciuic.__file__).parent.parent
 _ELF_MAGIC = b"\x7fELF"
 
 
@@ -68,12 +69,18 @@ def activate_packages(config: AgentConfig, environ: Mapping[str, str]) -> dict[s
     return activated
 
 
-def build_python_path(environ: Mapping[str, str]) -> str:
+def link_rank_package(directory: Path) -> None:
+    """Create a directory with only `ciuic`. pip puts it beside our dependencies, which must not hide the user's."""
+    directory.mkdir()
+    (directory / ciuic.__name__).symlink_to(PACKAGES_DIR / ciuic.__name__)
+
+
+def build_python_path(environ: Mapping[str, str], packages_dir: Path = PACKAGES_DIR) -> str:
     """Return the container's PYTHONPATH with the directory of the agent's packages in front.
 
     The agent's copies take precedence over any in the image, because ranks and the agent share binary file formats.
     """
-    entries = [str(Path(ciuic.__file__).parent.parent)]
+    entries = [str(packages_dir)]
     if environ.get("PYTHONPATH"):
         entries += environ["PYTHONPATH"].split(os.pathsep)
     return os.pathsep.join(dict.fromkeys(entries))

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from ciuic.system import procfs
+from ciuic.system import procfs, ptrace
 from ciuic_agent.prctl import become_subreaper, die_with_parent
 
 ISOLATED_PYTHON = (sys.executable, "-EPs" if sys.flags.no_user_site else "-EP")
@@ -37,6 +37,7 @@ def clean_up(list_processes: Callable[[], list[int]], directories: Iterable[Path
 
 def main() -> int:
     become_subreaper()
+    os.environ[ptrace.TRACER_ENV] = str(os.getpid())
     command = [*ISOLATED_PYTHON, "-m", "ciuic_agent"]
     agent = subprocess.Popen(command, stdin=subprocess.DEVNULL, preexec_fn=die_with_parent)
     signal.signal(signal.SIGTERM, lambda *_: agent.terminate())

@@ -82,7 +82,8 @@ class Runtime:
         )
         self._checkpoints = CheckpointCoordinator(self.pod, self._wakeup.set)
         self.runner = AttemptRunner(setup, self.pod, self._checkpoints, marker=marker, wakeup=self._wakeup)
-        self._resource_pressure = ResourceMonitor(setup.launcher.memory_dir, self._wakeup.set_threadsafe)
+        guest_paths = (Path.cwd(), setup.launcher.disk_dir.parent, Path("/dev/shm")) if setup.config.is_guest else ()
+        self._resource_pressure = ResourceMonitor(setup.launcher.memory_dir, self._wakeup.set_threadsafe, guest_paths)
         self._reporter = Reporter(self.pod, self.runner, self._checkpoints, self._resource_pressure)
         self._archiver = archiver
         self._publication = ResultPublication(setup.config)
@@ -115,6 +116,8 @@ class Runtime:
                 if exit_code is not None:
                     if self.pod.config.has_cache_disk and (exit_code == 0 or self.pod.is_terminating):
                         await asyncio.to_thread(self.pod.launcher.free_snapshot_disk)  # It outlives the pod.
+                    if self.pod.config.is_guest:
+                        await asyncio.to_thread(self._checkpoints.free_hidden_files)
                     return exit_code
                 self.runner.collect_diagnostics()
                 if self._reporter.poll_urgent_change():

@@ -69,7 +69,7 @@ def main(arguments: Sequence[str]) -> None:
 def _run_head(address: str, host: str, port: int, command: Sequence[str]) -> NoReturn:
     """Start the head, wait until all pods have joined it, and become the job's command."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    listener = socket.create_server(("", port), family=family)
+    listener = socket.create_server((address, port), family=family)
     with socket.create_server(("", 0), family=family) as probe:
         head_port = probe.getsockname()[1]
     os.environ["RAY_ADDRESS"] = f"{host}:{head_port}"

@@ -9,7 +9,7 @@ import stat
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psutil
@@ -120,6 +120,9 @@ class Gauge:
             ),
             self._measure_volume(Medium.MEMORY, "the memory volume", 0.0, "remove its sizeLimit from spec.podTemplate"),
         ]
+        if self._config.is_guest:
+            shm = replace(limits.pop(), name="the run's share of /dev/shm", remedy="enlarge /dev/shm")
+            limits += [shm, replace(shm, size_bytes=self._config.memory_tier_bytes, peak_bytes=0)]
         limit_bytes = min(filter(None, (stats.limit_bytes, self._config.memory_limit_bytes)), default=0)
         if limit_bytes:
             is_unsafe = self._has_overflowed or not stats.used_bytes
@@ -133,6 +136,8 @@ class Gauge:
         return limits
 
     def _measure_disk(self) -> list[Limit]:
+        if self._config.is_guest:
+            return [self._measure_volume(Medium.DISK, "the run's disk", MARGIN_FRACTION, "free space on that disk")]
         limits = [
             self._measure_volume(
                 Medium.DISK, "the node's disk", NODE_DISK_MARGIN_FRACTION, "free space on the node's disk"

@@ -6,6 +6,7 @@ not wait for it.
 """
 
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -239,7 +240,7 @@ class ThreadStack(msgspec.Struct, frozen=True):
 
 def read_stacks(pid: int) -> tuple[tuple[ThreadStack, ...], str]:
     """Return the stacks of a process, main thread first, and an error message if they could not be read."""
-    program = str(Path(sys.executable).with_name("py-spy"))
+    program = shutil.which(str(Path(sys.executable).with_name("py-spy"))) or "py-spy"  # as with `pip install --user`
     command = [program, "dump", "--nonblocking", "--json", "--pid", str(pid)]
     try:
         # The exit code is unreliable, because the agent may reap the child before `run` does.

@@ -2,13 +2,16 @@
 
 import logging
 import math
+import os
 import time
 from collections.abc import Callable
+from functools import cache, partial
 from typing import Any, TypeVar
 
 from msgspec.structs import asdict, replace
 from pynvml import NVMLError
 
+from ciuic_agent.health.gpu_selection import Gpu, list_visible_gpus
 from ciuic_agent.health.nvml import LOST_XID, GpuState, Nvml, Xid
 from ciuic_agent.threads import BackgroundCall, Worker
 from ciuic_api.wire.messages import GpuFault, GpuUsage
@@ -40,13 +43,18 @@ def track_activity(previous: GpuUsage, sample: GpuUsage, elapsed_seconds: float)
 class GpuMonitor:
     """Polls NVML for GPU faults and metrics in a dedicated thread, because a hung driver blocks its caller forever."""
 
-    def __init__(self, on_change: Callable[[], None]) -> None:
-        """Create the monitor. `on_change` is called in its thread whenever the GPU faults change."""
+    def __init__(self, on_change: Callable[[], None], find_gpus: Callable[[], list[Gpu]] | None = None) -> None:
+        """Create the monitor. `on_change` is called in its thread whenever the GPU faults change.
+
+        `find_gpus` returns the job's GPUs before each poll. By default, they are those of the container.
+        """
+        self._find_gpus = find_gpus or cache(partial(list_visible_gpus, os.environ))
+        self._indexes: list[int] = []
         self._on_change = on_change
         self._errors: dict[int, dict[int, float]] = {}
         """The time of each XID, by GPU. All are retained, because a harmless error may follow a serious one."""
         self._faults: tuple[GpuFault, ...] = ()
-        self._states: tuple[GpuState, ...] = ()
+        self._states: dict[int, GpuState] = {}
         self._usage: tuple[GpuUsage, ...] = ()
         self._sampled_at = -math.inf
         self._nvml: Nvml | None = None
@@ -108,18 +116,19 @@ class GpuMonitor:
         if self._nvml is not None:
             self._read_states(self._nvml)
 
-    def _read_states(self, nvml: Nvml) -> tuple[GpuState, ...]:
+    def _read_states(self, nvml: Nvml) -> dict[int, GpuState]:
         started_at = time.monotonic()
-        states = nvml.read_states()
+        states = nvml.read_states(self._indexes)
         if self._idle_since <= started_at:
-            self.idle_usage = tuple(state.usage for state in states)
+            self.idle_usage = tuple(state.usage for state in states.values())
         return states
 
     def _poll_forever(self) -> None:
         try:
             nvml = self._nvml = Nvml()
-            states = self._run_query(lambda: self._read_states(nvml))
             while True:
+                self._indexes = [gpu.number for gpu in self._find_gpus()]
+                states = self._run_query(lambda: self._read_states(nvml))
                 self._update_usage(states)
                 self._update_faults(states)
                 started_at = time.monotonic()
@@ -129,7 +138,6 @@ class GpuMonitor:
                 if event is not None:
                     self._record_xid(event)
                     self._update_faults(states)  # report now, because the next query may hang after this error
-                states = self._run_query(lambda: self._read_states(nvml))
         except NVMLError as error:
             logger.warning("GPU monitoring is disabled: %s", error)
 
@@ -144,26 +152,26 @@ class GpuMonitor:
         logger.warning("GPU %s: XID %s", event.gpu, event.number)
         self._errors.setdefault(event.gpu, {})[event.number] = time.monotonic()
 
-    def _update_usage(self, states: tuple[GpuState, ...]) -> None:
+    def _update_usage(self, states: dict[int, GpuState]) -> None:
         now = time.monotonic()
         previous = dict(enumerate(self.usage))
         self._usage = tuple(
             track_activity(previous.get(gpu, GpuUsage()), state.usage, now - self._sampled_at)
-            for gpu, state in enumerate(states)
+            for gpu, state in enumerate(states.values())
         )
         self._sampled_at = now
 
-    def _update_faults(self, states: tuple[GpuState, ...]) -> None:
+    def _update_faults(self, states: dict[int, GpuState]) -> None:
         self._states = states
         faults = self._list_faults(states)
         if faults != self._faults:
             self._faults = faults
             self._on_change()
 
-    def _list_faults(self, states: tuple[GpuState, ...]) -> tuple[GpuFault, ...]:
+    def _list_faults(self, states: dict[int, GpuState]) -> tuple[GpuFault, ...]:
         since = time.monotonic() - XID_RETENTION_SECONDS
         faults: list[GpuFault] = []
-        for gpu, state in enumerate(states):
+        for gpu, state in states.items():
             xids = [xid for xid, seen_at in self._errors.get(gpu, {}).items() if seen_at > since]
             if state.lost:
                 xids = [LOST_XID]

@@ -1,11 +1,16 @@
 """Finds the job's GPUs. NVML lists all GPUs of a machine or of a privileged pod, whichever of them CUDA may use."""
 
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import pynvml
 from pynvml import NVMLError
+
+from ciuic_api.wire.agent_config import AgentConfig
+
+logger = logging.getLogger(__name__)
 
 
 class Gpu(NamedTuple):
@@ -38,8 +43,32 @@ def list_visible_gpus(environ: Mapping[str, str]) -> list[Gpu]:
         return _select_gpus(gpus, environ["CUDA_VISIBLE_DEVICES"].split(","))
     assigned = environ.get("NVIDIA_VISIBLE_DEVICES", "all").split(",")
     if len(assigned) < count:  # Otherwise, the container runtime has hidden the other GPUs and renumbered these.
-        return sorted(_select_gpus(gpus, assigned)) or gpus
+        return _select_gpus(gpus, assigned) or gpus
     return gpus
+
+
+class GuestGpus:
+    """The GPUs of a guest. A command may choose any of the machine's, so its workers report which ones they use."""
+
+    def __init__(self, config: AgentConfig, environ: Mapping[str, str], read_used: Callable[[], list[str]]) -> None:
+        self._config = config
+        self._environ = environ
+        self._read_used = read_used
+        self._used: list[str] = []
+        self._gpus: list[Gpu] | None = None
+        """The result is kept, because a lost GPU has no UUID by which to find it again."""
+
+    def find(self) -> list[Gpu]:
+        used = self._read_used()
+        if not set(used) <= set(self._used):
+            self._used = used
+            self._gpus = list_visible_gpus({"CUDA_VISIBLE_DEVICES": ",".join(used)})
+            logger.info("watching GPUs %s, which the ranks use", [gpu.number for gpu in self._gpus])
+        if self._gpus is None:
+            gpus = list_visible_gpus(self._environ)
+            is_known = not self._config.command or len(gpus) == 1 or "CUDA_VISIBLE_DEVICES" in self._environ
+            self._gpus = gpus[: self._config.ranks_per_node] if is_known else []
+        return self._gpus
 
 
 def _select_gpus(gpus: list[Gpu], entries: list[str]) -> list[Gpu]:

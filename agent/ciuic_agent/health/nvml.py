@@ -4,6 +4,7 @@ These queries do not create a CUDA context. Any of them can block while the driv
 """
 
 import ctypes
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -46,17 +47,19 @@ class GpuState:
 
 
 class Nvml:
-    """An NVML session that is subscribed to the XID errors of all visible GPUs."""
+    """An NVML session that is subscribed to the XID errors of the GPUs that it has read."""
 
     def __init__(self) -> None:
         """Open the session. Raises NVMLError if the driver is missing or cannot be initialized."""
         pynvml.nvmlInit()
         self._events = pynvml.nvmlEventSetCreate()
-        self._devices = [self._open_device(index) for index in range(pynvml.nvmlDeviceGetCount())]
+        self._devices: dict[int, Any] = {}
 
-    def read_states(self) -> tuple[GpuState, ...]:
-        """Return the state of each GPU, in index order."""
-        return tuple(_read_state(device) for device in self._devices)
+    def read_states(self, indexes: Sequence[int]) -> dict[int, GpuState]:
+        """Return the states of some GPUs by index, in the given order."""
+        new = {index: self._open_device(index) for index in indexes if index not in self._devices}
+        devices = self._devices = self._devices | new
+        return {index: _read_state(devices[index]) for index in indexes}
 
     def wait_for_xid(self, timeout_milliseconds: int) -> Xid | None:
         """Return the next XID error of any GPU, or None on a timeout or a driver error."""
@@ -66,7 +69,7 @@ class Nvml:
             return None
         if event.eventType != pynvml.nvmlEventTypeXidCriticalError:
             return None
-        indexes = {_get_address(device): index for index, device in enumerate(self._devices)}
+        indexes = {_get_address(device): index for index, device in self._devices.items()}
         return Xid(indexes.get(_get_address(event.device), 0), event.eventData)
 
     def _open_device(self, index: int) -> Any:

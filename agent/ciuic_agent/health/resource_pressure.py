@@ -4,8 +4,9 @@ A warning keeps its original text until it clears, so that fluctuating values do
 """
 
 import os
+import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -70,9 +71,9 @@ def update_warnings(previous: Mapping[str, str], headrooms: Iterable[Headroom]) 
     return warnings
 
 
-def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume]) -> Iterator[Headroom]:
+def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume], *, is_guest: bool = False) -> Iterator[Headroom]:
     """Yield the remaining capacity of the pod's memory and volumes. Each message is meant to follow the pod's name."""
-    memory_advice = "raise limits.memory in spec.resources"
+    memory_advice = "use less memory" if is_guest else "raise limits.memory in spec.resources"
     if memory.limit_bytes:
         used = f"{format_bytes(memory.used_bytes)} of {format_bytes(memory.limit_bytes)}"
         yield Headroom(
@@ -96,7 +97,9 @@ def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume]) -> Iterator
                 resource="node", free_fraction=free_fraction, threshold=MIN_NODE_FREE_FRACTION, message=message
             )
         elif volume.free_bytes < SUFFICIENT_BYTES:
-            remedy = "raise memory.shm" if volume.path == "/dev/shm" else "free space or enlarge the volume"
+            remedy = (
+                "raise memory.shm" if volume.path == "/dev/shm" and not is_guest else "free space or enlarge the volume"
+            )
             message = f"has {free} left in {volume.path}; {remedy}"
             yield Headroom(resource=volume.path, free_fraction=free_fraction, message=message)
         if volume.total_inodes and 0 <= volume.free_inodes < SUFFICIENT_INODES:  # Ceph reports -1
@@ -139,12 +142,27 @@ def list_volumes(mounts: str, memory_dir: Path) -> Iterator[Volume]:
                 )
 
 
+def list_guest_volumes(paths: Iterable[Path]) -> Iterator[Volume]:
+    """Yield only the volumes that have some directories. The other mounts of a shared machine do not concern a job."""
+    seen = set()
+    for path in paths:
+        with suppress(OSError):
+            with watch_volume(str(path)):
+                device = path.stat().st_dev
+                usage = shutil.disk_usage(path)
+            if usage.total and device not in seen:
+                seen.add(device)
+                yield Volume(path=str(path), free_bytes=usage.free, size_bytes=usage.total)
+
+
 class ResourceMonitor:
     """Polls memory and disk usage in a dedicated thread, because a network volume can block forever."""
 
-    def __init__(self, memory_tier: Path, on_change: Callable[[], None]) -> None:
+    def __init__(self, memory_tier: Path, on_change: Callable[[], None], guest_paths: Sequence[Path]) -> None:
         """Create the monitor. `on_change` is called in its thread whenever a resource warning is raised or cleared."""
         self._memory_tier = memory_tier
+        self._guest_paths = guest_paths
+        """The directories that a guest uses. If there are none, all mounts belong to the job."""
         self._on_change = on_change
         self._warnings: Mapping[str, str] = {}
 
@@ -157,8 +175,12 @@ class ResourceMonitor:
 
     def _poll_forever(self) -> None:
         while True:
-            volumes = list_volumes(Path("/proc/self/mounts").read_text(), self._memory_tier)
-            warnings = update_warnings(self._warnings, compute_headroom(cgroup_memory.read_memory_stats(), volumes))
+            if self._guest_paths:
+                volumes = list_guest_volumes(self._guest_paths)
+            else:
+                volumes = list_volumes(Path("/proc/self/mounts").read_text(), self._memory_tier)
+            headrooms = compute_headroom(cgroup_memory.read_memory_stats(), volumes, is_guest=bool(self._guest_paths))
+            warnings = update_warnings(self._warnings, headrooms)
             if warnings != self._warnings:
                 self._warnings = warnings
                 self._on_change()

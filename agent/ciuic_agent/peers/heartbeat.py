@@ -78,10 +78,10 @@ class _MonitoredPeer:
 class PeerMonitor:
     """Serves heartbeat and shard requests from peer agents, and tracks whether those peers respond."""
 
-    def __init__(self, identity: Identity, address: str, replicator: Replicator) -> None:
+    def __init__(self, identity: Identity | None, address: str, replicator: Replicator) -> None:
         """Create the peer server without starting it.
 
-        `address` is the IP address at which other pods reach this one.
+        `address` is the IP address at which other pods reach this one. Without an identity, there is no server.
         """
         self._replicator = replicator
         self._identity = identity
@@ -90,12 +90,14 @@ class PeerMonitor:
         """The monitored peers, keyed by slot."""
         routes = {("GET", PATH): self._handle_ping, ("GET", FILE_PATH): self._handle_file_question}
         self._heartbeats = http.Listener(routes, LIMITS)
-        self._shards = ShardServer(identity.context, replicator)
+        self._shards = ShardServer(identity.context, replicator) if identity else None
         self._session: aiohttp.ClientSession | None = None
         self.listener: Listener | None = None
         """The address and certificate fingerprint of this agent's server, or None until it has started."""
 
     async def start(self) -> None:
+        if self._identity is None or self._shards is None:
+            return
         port = self._heartbeats.start(0, self._address, self._identity.context)
         self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=PING_TIMEOUT_SECONDS))
         self.listener = Listener(
@@ -110,8 +112,9 @@ class PeerMonitor:
         self._session = None  # A directive that arrives from now on starts no heartbeats.
         if session is not None:
             await session.close()
-        await self._shards.stop(STOP_SECONDS)
-        await self._heartbeats.stop(STOP_SECONDS)
+        if self._shards is not None:
+            await self._shards.stop(STOP_SECONDS)
+            await self._heartbeats.stop(STOP_SECONDS)
 
     def set_peers(self, peers: Iterable[Peer]) -> None:
         """Replace the set of monitored peers. A known peer that is listed without an address keeps its previous one."""

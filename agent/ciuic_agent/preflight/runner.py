@@ -49,7 +49,7 @@ def check_shared_memory(config: AgentConfig, environ: Mapping[str, str]) -> Pref
     """Check that /dev/shm is large enough for collective operations."""
     volume = os.statvfs("/dev/shm")
     size = volume.f_blocks * volume.f_frsize
-    if size >= MIN_SHM_BYTES:
+    if size >= MIN_SHM_BYTES or config.is_guest:  # A guest cannot change the size, and may need none.
         return Preflight()
     message = f"/dev/shm has {size // 2**20} MiB, but collective operations need at least 64 MiB"
     return Preflight(
@@ -123,12 +123,14 @@ class PreflightRunner:
         self._launcher = launcher
         self._threads = threads
         self._on_change = on_change
-        self._probe_port = start_probe_server(boot) if config.interface == AUTO else 0
+        self._probe_port = start_probe_server(boot) if config.interface == AUTO and not config.is_guest else 0
         self._mode = PreflightMode.REQUIRE
         self._checked: Preflight | None = None
         self._gpus: GpuCheck | None = GpuCheck(facts={})
         """The result of the GPU probe, or None while the ranks must wait for it."""
-        self._is_gpu_probe_due = config.accelerator == "nvidia"
+        # A guest's command may choose any GPUs of the machine, and the probe must not run on those of others.
+        self._may_probe_gpus = config.accelerator == "nvidia" and not (config.is_guest and config.command)
+        self._is_gpu_probe_due = self._may_probe_gpus
         self._gpu_task: asyncio.Task[None] | None = None
         self._probes: dict[ProbeTarget, Probe] = {}
         self._benchmark_result: BenchmarkResult | None = None
@@ -181,7 +183,7 @@ class PreflightRunner:
         self._check_task = spawn(self._check_until_passed(is_waiting), name="preflight checks")
         if self._gpu_task is not None:
             self._gpu_task.cancel()
-        if self._config.accelerator == "nvidia" and (after_device_error or self.gpu_faults or self._gpus is None):
+        if self._may_probe_gpus and (after_device_error or self.gpu_faults or self._gpus is None):
             self._is_gpu_probe_due = True
         if self._is_gpu_probe_due and mode is PreflightMode.DISABLED:
             self._gpus = describe_unknown("preflight.mode is Disabled")

@@ -9,6 +9,7 @@ import asyncio
 import logging
 import math
 import os
+import signal
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -51,6 +52,7 @@ from ciuic_agent.rdma.transport import TransportDetector, has_open_device
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.limits import MAX_RANKS
 from ciuic_api.wire.messages import (
+    UNKNOWN_SIGNAL_EXIT_CODE,
     AgentFailure,
     Directive,
     ForkPoint,
@@ -89,6 +91,7 @@ class RankGroup:
         """Create an empty group of ranks. `wake` is called from any thread when a log rule matches or a rank ends."""
         self._launcher = launcher
         self._wake = wake
+        self._is_guest = config.is_guest
         self._attempt = 0
         self._survivors = survivors
         self._standby = standby
@@ -461,6 +464,11 @@ class RankGroup:
         running = self._read_running_workers()
         return tuple(self._observe_script(state, running.get(state.rank), now) for state in states)
 
+    def read_used_gpus(self) -> list[str]:
+        """Return the GPUs that the workers have reported, in the order of their ranks. Any thread may call this."""
+        workers = read_workers(self._attempt_dir)
+        return list(dict.fromkeys(gpu for rank in sorted(workers) for gpu in workers[rank].gpus))
+
     def _read_running_workers(self) -> dict[int, ProcessRecord]:
         """Return the running processes that the startup hook has registered, keyed by global rank."""
         registered = read_workers(self._attempt_dir)
@@ -523,6 +531,8 @@ class RankGroup:
         if all(code in (None, 0) for code in self.get_exit_codes()) and not self.is_aborting(now):
             return None
         oom_kill = cgroup_memory.detect_oom_kill(self._memory_at_start, cgroup_memory.read_memory_stats())
+        if self._is_guest and {-signal.SIGKILL, UNKNOWN_SIGNAL_EXIT_CODE}.isdisjoint(self.get_exit_codes()):
+            oom_kill = None  # The victim may belong to another program in the same cgroup.
         ranks = self._ranks
         failure = find_first_failure(ranks, now, oom_kill, idle_gpus)
         if failure is None or not Fact.MEGATRON.read(self._attempt_dir):

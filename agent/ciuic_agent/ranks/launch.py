@@ -4,7 +4,6 @@ import json
 import logging
 import os
 import random
-import re
 import shutil
 import socket
 import uuid
@@ -25,9 +24,10 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, parse_vendor
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_cpu import count_usable_cpus
-from ciuic_agent.interpreter import activate_packages, build_python_path, find_trainer_python
+from ciuic_agent.interpreter import PACKAGES_DIR, activate_packages, build_python_path, find_trainer_python
 from ciuic_agent.ranks import shell
 from ciuic_agent.ranks.caches import CacheVolume
+from ciuic_api.launchers import expand_command
 from ciuic_api.names import SPARE
 from ciuic_api.training.snapshot_layout import MIN_BUFFERS, SnapshotSpace, choose_snapshot_layout
 from ciuic_api.wire.agent_config import CACHE_ENV, DISK_PATH, REDACT_ENV_PREFIX, STORE_KEYS_ENV, AgentConfig
@@ -115,6 +115,7 @@ class Launcher:
         """The directory of the memory tier, which holds the in-memory checkpoints."""
         self.disk_dir = Path(environ.get("CIUIC_DISK_PATH") or memory_dir.with_name(Path(DISK_PATH).name))
         self.scratch_dir = scratch_dir
+        self.packages_dir = scratch_dir / "packages" if config.is_guest else PACKAGES_DIR
         self.caches = CacheVolume(config, environ)
         self.socket_path = scratch_dir / "messages.sock"
         self.log_dir = scratch_dir / "logs"
@@ -299,7 +300,9 @@ class Launcher:
         They have placeholders for what is unknown.
         """
         slot = self.nodes - 1 if directive.slot == SPARE else directive.slot
-        placeholder = Directive(attempt=WARM_UP_ATTEMPT, run=False, slot=slot, rendezvous=f"{self.address}:1")
+        placeholder = Directive(
+            attempt=WARM_UP_ATTEMPT, run=False, slot=slot, per_node=directive.per_node, rendezvous=f"{self.address}:1"
+        )
         directory = self.get_attempt_dir(WARM_UP_ATTEMPT)
         if directory.is_symlink():
             directory.unlink()
@@ -357,6 +360,8 @@ class Launcher:
         if config.training is not None and config.store is not None and STORE_KEYS_ENV in self._environ:
             # The trainer reads the mounted Secret, which follows a rotation.
             environ[STORE_KEYS_ENV] = self._environ[STORE_KEYS_ENV]
+        if config.ranks_per_node > 1 and not directive.per_node:
+            environ.setdefault("OMP_NUM_THREADS", "1")  # The agent takes the place of torchrun, which sets this.
         if self._uses_startup_hook:
             environ[ATTEMPT_DIR] = str(directory)
             environ[rank_env.DISABLED_ADAPTERS] = " ".join(config.disabled_adapters)
@@ -408,7 +413,7 @@ class Launcher:
                 job=f"{config.namespace}/{config.job}",
                 job_uid=config.job_uid,
                 grace_seconds=config.grace_seconds,
-                dataset_dir=self.scratch_dir / "datasets",
+                dataset_dir=(self.disk_dir if config.is_guest else self.scratch_dir) / "datasets",
                 store=store,
                 cache_bytes=config.cache_bytes,
                 log_dir=self.log_dir / f"attempt-{directive.attempt}",
@@ -429,6 +434,9 @@ class Launcher:
         """
         environ = {name: value for name, value in first.environ.items() if name not in RANK_VARIABLES}
         environ.setdefault("FORCE_TORCHRUN", "1")  # LLaMA-Factory otherwise trains alone in a pod with one device.
+        if launchers.CHOOSES_SIZE in environ:
+            for name in {"FORCE_TORCHRUN", "NNODES", "NPROC_PER_NODE", "PET_NPROC_PER_NODE"} - self._environ.keys():
+                del environ[name]
         environ |= {"RANK": environ["NODE_RANK"], "WORLD_SIZE": str(self.nodes)}
         command = self._build_command({**first.environ, **environ})
         return RankSpec(first.number, command, environ, first.progress_file)
@@ -443,7 +451,8 @@ class Launcher:
     def _build_command(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         if self.command:
             return (*expand_command(self.command, environ), *self.expand_resume_args(environ))
-        return (find_trainer_python(self._config, self._environ), "-u", "-m", "ciuic_trainer")
+        options = "-uP" if self._config.is_guest else "-u"  # The user's working directory may have any modules.
+        return (find_trainer_python(self._config, self._environ), options, "-m", "ciuic_trainer")
 
     def expand_resume_args(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         if not self.has_resume_args:
@@ -472,6 +481,10 @@ class Launcher:
         }
         if (interface := find_interface_name(self.address)) is not None:
             defaults["GLOO_SOCKET_IFNAME"] = (interface, "has the pod's IP; the host name may resolve to loopback")
+        if self._config.is_guest:
+            defaults["NCCL_SOCKET_IFNAME"] = ("lo", "all ranks are on this machine")
+            if self.command:  # Its results must equal those of a run without us.
+                del defaults["OMP_NUM_THREADS"], defaults["DS_ACCELERATOR"]
         if not self.command and "PYTORCH_ALLOC_CONF" not in self._environ:
             reason = "avoids a cache flush in every step when GPU memory is nearly full"
             defaults["PYTORCH_CUDA_ALLOC_CONF"] = ("expandable_segments:True", reason)
@@ -498,14 +511,14 @@ class Launcher:
         """Return the environment shared by all ranks: the container's, without agent-only variables and with defaults
         added."""
         base = activate_packages(self._config, self.filter_environ())
-        base["PYTHONPATH"] = build_python_path(base)
+        base["PYTHONPATH"] = build_python_path(base, self.packages_dir)
         base |= {variable.name: variable.value for variable in self.list_variables()}
         if self._uses_startup_hook:
             base["PYTHONPATH"] = os.pathsep.join((str(SITE_DIR), base["PYTHONPATH"]))
         return base
 
 
-# --- The variables that launchers read, and the expansion of `$(NAME)` in a custom command ---
+# --- The variables that launchers read ---
 
 RANK_VARIABLES = frozenset(
     {
@@ -522,18 +535,6 @@ RANK_VARIABLES = frozenset(
     }
 )
 """A command that runs once per pod does not get these variables, or a front end would act as a worker itself."""
-
-_REFERENCE = re.compile(r"\$\$|\$\(([^)]*)\)")
-
-
-def expand_command(command: Sequence[str], environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Replace `$(NAME)` as Kubernetes does: `$$` becomes `$`, and a reference to an unset variable is left
-    unchanged."""
-
-    def replace(match: re.Match[str]) -> str:
-        return "$" if match[1] is None else environ.get(match[1], match[0])
-
-    return tuple(_REFERENCE.sub(replace, word) for word in command)
 
 
 def build_accelerator_variables(vendor: Vendor) -> dict[str, str]:

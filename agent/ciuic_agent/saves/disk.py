@@ -109,6 +109,7 @@ class Disk:
         self.workspace = os.path.realpath(config.working_directory) if config.working_directory else ""
         self._mounts = {mount.mountpoint for mount in psutil.disk_partitions(all=True)} if self.workspace else set()
         self._config = config
+        self.is_guest = config.is_guest
         self.slot = slot
         self._lock = threading.RLock()
         self._errors = OnceLogger(logger)

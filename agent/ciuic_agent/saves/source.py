@@ -13,6 +13,7 @@ The event loop only reads attributes, which are replaced as a whole. It never ta
 """
 
 import os
+import shutil
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -208,6 +209,8 @@ class ScriptSource(CheckpointSource):
             previous = self._disk.journal.newest
             # A reader that the hook cannot see fails without deferred files, so only a pod's first attempt lacks them.
             preparation.run(may_defer=self.last_started is None)
+            if self._config.is_guest and self.last_started is None and preparation.base in self.staging.parts:
+                self.staging.hold_again(preparation.base)
             if self.last_started is None or previous != preparation.base:
                 self._replace_writer(preparation)
             attempt = Attempt(
@@ -282,6 +285,15 @@ class ScriptSource(CheckpointSource):
         attempt = self.attempt
         collector = self._collector
         return attempt is None or collector is None or (attempt.is_final and collector.is_final)
+
+    def free_hidden_files(self) -> None:
+        """Delete the links and copies that no restore needs and, after a success, the saves that were undone."""
+        with suppress(OSError), self._disk.access():
+            self.staging.release_duplicates()
+            for root in self._disk.list_roots() if self._get_ending() is Ending.SUCCEEDED else ():
+                own_dir = self._disk.get_own_dir(root)
+                for path in (own_dir / "held", *own_dir.parent.glob("moved/[0-9]*")):
+                    shutil.rmtree(path, ignore_errors=True)
 
     def list_missing_results(self) -> list[str]:
         """Return the first paths that successful ranks have left, and that would be lost with the pod."""

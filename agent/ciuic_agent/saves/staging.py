@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from ciuic_agent.saves.disk import Disk, copy_file, read_record
+from ciuic_agent.saves.rules import list_numbers
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, FileVersion, LocalPart, read_version
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
@@ -140,6 +141,13 @@ class StagingArea:
         saved = {path: entry for path, entry in new.items() if entry.role is FileRole.SAVE}
         return all(self.find_copy(path, entry) or read_version(path) == entry.version for path, entry in saved.items())
 
+    def hold_again(self, checkpoint: CheckpointId) -> None:
+        """Protect a part after `release_duplicates`. The script may overwrite a save whose name lacks its step."""
+        part = self.parts[checkpoint].part
+        has_step = part.script_step in list_numbers([part.name])
+        self.hold(part, set() if has_step else _list_saved(part).keys())
+        self.has_saved = False
+
     def _create(self, path: str, entry: FileEntry, suffix: str, create: Callable[[Path, Path], object]) -> None:
         held = self._disk.get_own_dir(path) / "held" / f"{_identify(path, entry)}{suffix}"
         with suppress(OSError):
@@ -184,7 +192,8 @@ class StagingArea:
 
     def _release_unneeded(self) -> None:
         """Keep the files of the parts that the store lacks, and those of the newest one, to undo a torn overwrite."""
-        needed = {*self.list_pending(), *sorted(self.parts)[-1:]} if self._has_store else self.parts.keys()
+        keeps_older = not self._has_store and not self._disk.is_guest
+        needed = self.parts.keys() if keeps_older else {*self.list_pending(), *sorted(self.parts)[-1:]}
         parts = [self.parts[checkpoint].part for checkpoint in needed]
         if self._next is not None:
             parts.append(self._next)
@@ -204,6 +213,16 @@ class StagingArea:
                     "deleting %s links and copies of checkpoints, because the script needs the space", len(keys)
                 )
                 self.release(keys)
+
+    def release_duplicates(self) -> None:
+        """Keep only the files of the newest save that the script has since overwritten or deleted."""
+        needed = set()
+        if self.parts:
+            part = self.parts[max(self.parts)].part
+            for name, entry in _list_saved(part).items():
+                if read_version(part.get_path(name)) != entry.version:
+                    needed.add(_identify(part.get_path(name), entry))
+        self.release(self._held.keys() - needed)
 
     def release(self, keys: Set[str]) -> None:
         before = self._held

@@ -87,8 +87,8 @@ def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: 
         causes.append(f"training leaves {format_bytes(free_bytes)} of host memory")
         remedies.append("give the pods more memory")
     if space.volume_bytes is not None and space.volume_bytes < wanted_bytes:
-        causes.append(f"training.snapshots.sizeLimit allows {format_bytes(space.volume_bytes)}")
-        remedies.append("raise training.snapshots.sizeLimit")
+        causes.append(f"shared memory or training.snapshots.sizeLimit allows {format_bytes(space.volume_bytes)}")
+        remedies.append("raise training.snapshots.sizeLimit (in a local run, enlarge /dev/shm)")
     if not layout.buffers:
         causes.append(
             "the pod's ephemeral-storage limit or its disk, of which a fifth must stay free,"

@@ -24,6 +24,7 @@ from .patching import after_import, before_call, guarded, log, wrap
 
 DEEPSPEED_HOSTFILE = "/job/hostfile"
 """The default value of DeepSpeed's --hostfile option."""
+DEEPSPEED_PORT = 29500
 ACCELERATE_MODES = ("multi_gpu", "use_deepspeed", "use_fsdp", "use_megatron_lm", "tpu", "mpirun_hostfile")
 """Without one of these options, `accelerate launch` starts a single process, whatever --num_processes says."""
 HOLD_SECONDS = 3600.0
@@ -234,6 +235,8 @@ def set_accelerate_topology(topology: Topology, options: Any) -> None:
         "main_process_ip": topology.master_addr,
         "main_process_port": topology.master_port,
     }
+    if launchers.CHOOSES_SIZE in os.environ:
+        del defaults["num_processes"]
     for name, value in defaults.items():
         if getattr(options, name) is None:
             setattr(options, name, value)
@@ -244,7 +247,7 @@ def select_accelerate_mode(options: Any) -> None:
     pod."""
     if options.deepspeed_multinode_launcher in (None, "pdsh"):
         options.deepspeed_multinode_launcher = "standard"
-    if any(getattr(options, mode, None) for mode in ACCELERATE_MODES):
+    if launchers.CHOOSES_SIZE in os.environ or any(getattr(options, mode, None) for mode in ACCELERATE_MODES):
         return
     if options.cpu or options.use_cpu or os.environ.get(rank_env.ACCELERATOR) == "cpu":
         os.environ["ACCELERATE_USE_CPU"] = "true"
@@ -254,9 +257,12 @@ def select_accelerate_mode(options: Any) -> None:
 
 def configure_deepspeed(topology: Topology, directory: Path, options: Any) -> None:
     """Give DeepSpeed's launcher the hostfile, node rank and rendezvous address, unless the user has provided them."""
-    if topology.nodes == 1 and os.environ.get("CUDA_VISIBLE_DEVICES") and options.hostfile == DEEPSPEED_HOSTFILE:
+    chooses_gpus = os.environ.get("CUDA_VISIBLE_DEVICES") or launchers.CHOOSES_SIZE in os.environ
+    if topology.nodes == 1 and chooses_gpus and options.hostfile == DEEPSPEED_HOSTFILE:
         options.node_rank = 0
-        return  # DeepSpeed ignores this variable if there is a hostfile.
+        if options.master_port == DEEPSPEED_PORT:  # Another run on this machine may have the default port.
+            options.master_port = topology.master_port
+        return  # DeepSpeed ignores CUDA_VISIBLE_DEVICES if there is a hostfile.
     if options.hostfile == DEEPSPEED_HOSTFILE and not Path(DEEPSPEED_HOSTFILE).exists():
         options.hostfile = str(launchers.get_hostfile(directory))
     if topology.nodes > 1 and not hasattr(options, "no_ssh"):

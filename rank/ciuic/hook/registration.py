@@ -16,9 +16,10 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from ciuic import progress
 from ciuic.ipc import fault_injection, flight_recorder, launchers, processes
@@ -98,7 +99,7 @@ class Registration:
         self._sampler: ActivitySampler | None = None
         self._monitor: threading.Thread | None = None
         self._monitor_stop = threading.Event()
-        self._has_ended = False
+        self._has_ended = self._has_reported_gpus = False
         self._crashed_at: float | None = None
 
     @property
@@ -321,10 +322,18 @@ class Registration:
         while not self._monitor_stop.wait(SAMPLE_SECONDS):
             if self._worker is not None and self._sampler is not None:
                 self._sampler.sample()
+                self._report_gpus()
             # The main thread still counts as alive while it waits for thread pools at shutdown.
             if getattr(threading, "_SHUTTING_DOWN", False) or not threading.main_thread().is_alive():
                 self._record_end()
                 self._exit_if_stuck()
+
+    def _report_gpus(self) -> None:
+        if self._evidence == Evidence.TRAINING and not self._has_reported_gpus:
+            with suppress(Exception):  # Without a real PyTorch, the GPUs stay unknown.
+                if gpus := _list_used_gpus(sys.modules["torch"]):
+                    processes.publish(self._directory, gpus=gpus)
+                    self._has_reported_gpus = True
 
     @guarded
     def _record_end(self) -> None:
@@ -349,6 +358,20 @@ class Registration:
                 f" and the process is still waiting for {blockers}\n{exits.format_uncaught_exception().rstrip()}"
             )
             os._exit(1)
+
+
+def _list_used_gpus(torch: Any) -> tuple[str, ...]:
+    """Return the GPUs on which this process has a CUDA context, without creating one."""
+    if not torch.cuda.is_initialized():
+        return ()
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    gpus = []
+    for index in filter(torch._C._cuda_hasPrimaryContext, range(torch.cuda.device_count())):
+        entry = visible.split(",")[index].strip() if visible else str(index)
+        # CUDA and NVML may number different models differently. Older versions of PyTorch have no UUID.
+        uuid = getattr(torch.cuda.get_device_properties(index), "uuid", None)
+        gpus.append(f"GPU-{uuid}" if uuid and entry.isdecimal() else entry)
+    return tuple(gpus)
 
 
 def _get_multiprocessing_target() -> str | None:

@@ -13,6 +13,8 @@ TOPOLOGY = "CIUIC_TOPOLOGY"
 """This variable holds a `Topology` as a JSON list. Shell scripts often overwrite the standard ones, such as NNODES."""
 OUTPUT_INODE = "CIUIC_OUTPUT_INODE"
 """This variable identifies the pipe from which the agent reads the output of a command that runs once per pod."""
+CHOOSES_SIZE = "CIUIC_COMMAND_CHOOSES_SIZE"
+"""This variable is set if the user has given no size. The command then starts as many workers as it would alone."""
 MPI_LAUNCHER = "mpirun"
 _MPI_VARIABLES = (("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"), ("PMI_RANK", "PMI_SIZE"))
 """The rank and the world size, as Open MPI and MPICH name them."""

@@ -143,6 +143,8 @@ class ProcessRecord:
     """Whether a shell or a program above the process handles its failure, as with `|| echo skipped`."""
     group_timeout_seconds: float = 0.0
     """The longest process group timeout that the script has raised above its framework's default, or 0."""
+    gpus: tuple[str, ...] = ()
+    """The GPUs on which the worker trains, as entries of CUDA_VISIBLE_DEVICES. It is empty until they are known."""
     fork_point: ForkPoint | None = None
     ray: RayProcess = field(default_factory=RayProcess)
     adapters: tuple[AdapterUse, ...] = ()

@@ -8,7 +8,9 @@ import ctypes
 import os
 
 PR_SET_PTRACER = 0x59616D61
-ANY = ctypes.c_ulong(-1)
+ANY = -1
+TRACER_ENV = "CIUIC_TRACER_PID"
+"""On a shared machine, only this process and its descendants are allowed."""
 
 
 def allow_tracing() -> None:
@@ -21,4 +23,4 @@ def allow_tracing() -> None:
 
 
 def _set_ptracer() -> None:
-    ctypes.CDLL(None).prctl(PR_SET_PTRACER, ANY, 0, 0, 0)
+    ctypes.CDLL(None).prctl(PR_SET_PTRACER, ctypes.c_ulong(int(os.environ.get(TRACER_ENV, ANY))), 0, 0, 0)

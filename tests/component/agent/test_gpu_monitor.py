@@ -35,6 +35,15 @@ async def test_driver_faults_are_reported(agent_server: FakeAgentServer, new_age
     await wait_for_faults(agent_server, GpuFault(gpu=0, xid=79), GpuFault(gpu=1, xid=95, recovery=1))
 
 
+async def test_faults_of_other_gpus_are_ignored(
+    agent_server: FakeAgentServer, new_agent: NewAgent, driver: Path
+) -> None:
+    environment = set_driver_state(driver, "lost 0", "1 95", "1 0") | {"CUDA_VISIBLE_DEVICES": "2"}
+    new_agent(accelerator="nvidia", environment=environment)
+    report = await wait_for_faults(agent_server, GpuFault(gpu=2, recovery=1))
+    assert len(report.gpus) == 1
+
+
 async def test_hung_driver_is_reported_until_it_responds(
     agent_server: FakeAgentServer, new_agent: NewAgent, driver: Path
 ) -> None:

@@ -11,10 +11,14 @@ import sys
 
 def _install_hook(directory):  # type: (str) -> None
     root = os.path.normpath(os.path.join(directory, "..", "..", ".."))
-    original_path = sys.path[:]
-    # In a source checkout, ciuic_api is in a sibling directory.
-    sys.path[:0] = [root, os.path.join(os.path.dirname(root), "api")]
     try:
+        from importlib import machinery, util
+
+        # The root stays off the search path, because it may have the packages of another environment.
+        spec = machinery.PathFinder.find_spec("ciuic", [root])
+        if "ciuic" not in sys.modules and spec and spec.loader:
+            sys.modules["ciuic"] = util.module_from_spec(spec)
+            spec.loader.exec_module(sys.modules["ciuic"])
         from ciuic.hook import startup
 
         startup.install()
@@ -22,8 +26,6 @@ def _install_hook(directory):  # type: (str) -> None
         sys.stderr.write("DeepSeekJob: the startup hook could not start: " + repr(error) + "\n")
         if "CIUIC_WARM_UP" in os.environ:  # Nothing else would stop the script before its own code.
             os._exit(1)
-    finally:
-        sys.path[:] = original_path
 
 
 def _main():  # type: () -> None
