@@ -17,7 +17,7 @@ INTRODUCTION = """\
 
 `kubectl deepseek` is a kubectl plugin that submits, monitors and manages DeepSeekJobs. It uses your kubeconfig and \
 has only
-your permissions. Install it from a checkout with `pipx install '.[cli]'`.
+your permissions. Install it from a checkout with `pipx install .`.
 
 The exit code is 0 on success, 1 on an error, and 2 for an invalid command line.
 

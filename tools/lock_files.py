@@ -6,11 +6,13 @@ records the URL of every file. Locked versions are kept as long as they satisfy 
 """
 
 import sys
+import tempfile
+import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from tools.localcluster.output import Failure, print_message, report
-from tools.python_environment import run_uv
+from tools.python_environment import ROOT, run_uv
 
 
 @dataclass(frozen=True)
@@ -20,6 +22,8 @@ class LockFile:
     name: str
     extras: tuple[str, ...] = ()
     groups: tuple[str, ...] = ()
+    has_package_dependencies: bool = False
+    """Whether it has what a plain `pip install` of the project brings."""
     uses_tested_versions: bool = True
     """Whether every package must have the version in dev.txt, so that users run what the tests ran."""
     python_version: str = "3.11"
@@ -31,23 +35,37 @@ class LockFile:
     def path(self) -> str:
         return f"requirements/{self.name}.txt"
 
+    def list_requirements(self) -> list[str]:
+        settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
+        requirements = []
+        if self.has_package_dependencies:
+            requirements += settings["project"]["dependencies"]
+        for extra in self.extras:
+            requirements += settings["project"]["optional-dependencies"][extra]
+        for group in self.groups:
+            requirements += settings["dependency-groups"][group]
+        return requirements
+
 
 def describe_third_party(group: str, python_version: str = "3.11") -> LockFile:
     return LockFile(f"third-party/{group}", groups=(group,), uses_tested_versions=False, python_version=python_version)
 
 
 WITHOUT_TORCH = "--excludes=tools/lock_excludes.txt"
-DEV = LockFile("dev", ("agent", "cli", "operator", "trainer"), ("dev",), uses_tested_versions=False)
+IMAGE_GROUPS = ("agent-image", "operator-image", "trainer-image")
+CHECK = LockFile("check", groups=(*IMAGE_GROUPS, "dev"), has_package_dependencies=True)
+DEV = replace(CHECK, name="dev", extras=("trainer",), uses_tested_versions=False)
+TEST = replace(CHECK, name="test", extras=("trainer",), python_version="3.13", options=(WITHOUT_TORCH,))
 LOCK_FILES = (
     DEV,  # This comes first, because it constrains others.
-    LockFile("check", ("agent", "cli", "operator"), ("dev",)),
-    LockFile("demo", DEV.extras, python_version="3.13", options=(WITHOUT_TORCH,)),
-    LockFile("test", DEV.extras, DEV.groups, python_version="3.13", options=(WITHOUT_TORCH,)),
-    LockFile("agent", ("agent",)),
-    LockFile("cli", ("cli",)),
-    LockFile("operator", ("operator",)),
-    LockFile("trainer", ("trainer",)),
-    LockFile("trainer-cuda12", ("trainer",), ("cuda12",), uses_tested_versions=False),
+    CHECK,
+    TEST,
+    replace(TEST, name="demo", groups=IMAGE_GROUPS),
+    LockFile("agent", groups=("agent-image",)),
+    LockFile("cli", has_package_dependencies=True),
+    LockFile("operator", groups=("operator-image",)),
+    LockFile("trainer", ("trainer",), ("trainer-image",)),
+    LockFile("trainer-cuda12", ("trainer",), ("trainer-image", "cuda12"), uses_tested_versions=False),
     describe_third_party("dlrover-run"),
     describe_third_party("ft-launcher"),
     replace(describe_third_party("lerobot", python_version="3.12"), options=("--overrides=tools/lock_overrides.txt",)),
@@ -73,14 +91,15 @@ LOCK_FILES = (
 
 def write_lock_file(lock: LockFile, options: Sequence[str]) -> None:
     """Resolve one lock file's dependencies. Raise Failure if they conflict or the package index is unreachable."""
-    sources = [f"--group={group}" for group in lock.groups]
-    if lock.extras:
-        sources += ["pyproject.toml", *(f"--extra={extra}" for extra in lock.extras)]
-    if lock.uses_tested_versions:
-        sources.append(f"--constraints={DEV.path}")
+    constraints = [f"--constraints={DEV.path}"] if lock.uses_tested_versions else []
     target = [f"--python-version={lock.python_version}", f"--python-platform=x86_64-manylinux_{lock.glibc_version}"]
     output = [f"--output-file={lock.path}", "--generate-hashes", "--no-annotate", "--custom-compile-command=make lock"]
-    run_uv(f"write {lock.path}", "pip", "compile", *sources, *target, *output, *lock.options, *options)
+    # With pyproject.toml as the input, uv would add the package's dependencies to every extra.
+    with tempfile.NamedTemporaryFile("w", suffix=".in") as file:
+        print(*lock.list_requirements(), sep="\n", file=file, flush=True)
+        run_uv(
+            f"write {lock.path}", "pip", "compile", file.name, *constraints, *target, *output, *lock.options, *options
+        )
 
 
 def main() -> None:

@@ -352,7 +352,7 @@ def publish(registry: Registry, version: str, architectures: Sequence[str], *, w
     options = " ".join([*registry.http_options, "-n deepseekjob-system --create-namespace"])
     print_message(f"Published version {version} for {' and '.join(architectures)}. Its files are in dist/{version}.")
     print(f"  helm install deepseekjob oci://{registry.prefix}/charts/deepseekjob --version {version} {options}")
-    print(f"  oras pull {' '.join([*registry.http_options, wheel_reference])} && pipx install './{wheel.name}[cli]'")
+    print(f"  oras pull {' '.join([*registry.http_options, wheel_reference])} && pipx install ./{wheel.name}")
 
 
 def sign(registry: Registry, directory: Path, options: Sequence[str]) -> None:

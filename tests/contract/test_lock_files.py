@@ -1,7 +1,6 @@
 """The lock files agree with pyproject.toml and with each other. Run `make lock` if a test here fails."""
 
 import re
-import tomllib
 
 import pytest
 from packaging.requirements import Requirement
@@ -11,7 +10,6 @@ from tests.support import ROOT
 from tests.support.stacks import STACKS
 from tools.lock_files import DEV, LOCK_FILES, WITHOUT_TORCH, LockFile
 
-SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
 each_lock_file = pytest.mark.parametrize("lock", LOCK_FILES, ids=lambda lock: lock.name)
 
 
@@ -26,13 +24,8 @@ def test_make_lock_writes_every_lock_file() -> None:
 
 @each_lock_file
 def test_declared_dependencies_are_locked(lock: LockFile) -> None:
-    declared = list(SETTINGS["project"]["dependencies"]) if lock.extras else []
-    for extra in lock.extras:
-        declared += SETTINGS["project"]["optional-dependencies"][extra]
-    for group in lock.groups:
-        declared += SETTINGS["dependency-groups"][group]
     versions = read_versions(lock)
-    for requirement in map(Requirement, declared):
+    for requirement in map(Requirement, lock.list_requirements()):
         if WITHOUT_TORCH in lock.options and requirement.name in ("torch", "torchao"):
             continue
         assert versions[canonicalize_name(requirement.name)] in requirement.specifier
@@ -48,6 +41,12 @@ def test_images_have_the_tested_versions() -> None:
     for lock in LOCK_FILES:
         if lock.uses_tested_versions:
             assert read_versions(lock).items() <= read_versions(DEV).items(), lock.name
+
+
+def test_the_plain_package_can_run_the_agent_but_has_no_torch() -> None:
+    packages = {lock.name: set(read_versions(lock)) for lock in LOCK_FILES}
+    assert packages["agent"] - packages["cli"] == {"pip"}
+    assert not packages["cli"] & {"torch", "kopf"}
 
 
 def test_make_check_needs_no_torch() -> None:
