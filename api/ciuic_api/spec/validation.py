@@ -26,7 +26,7 @@ from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 from .checkpoint import PVC_SCHEME
 from .datasets import find_dataset_errors
 from .elastic import find_partition_error
-from .job import JobSpec
+from .job import Accelerator, JobSpec
 from .log_rules import find_rule_errors
 from .resume_args import find_resume_args_error
 
@@ -148,7 +148,9 @@ def find_pod_errors(spec: JobSpec) -> list[str]:
             f"spec.image is {spec.image}, but spec.podTemplate sets the trainer's image to {template_image};"
             " remove one of them"
         )
-    errors += find_rdma_errors(spec.network.rdma, template, spec.vendor.backend)
+    lacks_vendor = spec.accelerator is Accelerator.CUSTOM and spec.custom_accelerator is None  # A CEL rule reports it.
+    if not lacks_vendor:
+        errors += find_rdma_errors(spec.network.rdma, template, spec.vendor.backend)
     # Settings that can change at any time are not copied into pods, and must not block replacing a pod.
     spec_bytes = len(spec.model_dump_json(exclude_none=True, exclude={"watchdog", "alerts", "run_policy"}).encode())
     if spec_bytes * spec.nodes > MAX_TOTAL_POD_BYTES:

@@ -5,10 +5,16 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
-from cel_expr_python import cel
-
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.validation import find_pod_errors
+from deepseekjob.errors import ClientError
+
+try:
+    from cel_expr_python import cel
+except ModuleNotFoundError:
+    raise ClientError(
+        "local runs need the package cel-expr-python; install deepseekjob on Linux with Python 3.11 to 3.14"
+    ) from None
 
 Json = dict[str, Any]
 

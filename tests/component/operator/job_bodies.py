@@ -3,6 +3,9 @@
 import copy
 from typing import Any
 
+from pydantic import ValidationError
+
+from deepseekjob.manifests.validation import parse_spec
 from tools.processes.api_server import ApiServer, Response
 
 BODY: dict[str, Any] = {
@@ -43,4 +46,17 @@ def applied(api: ApiServer, training: Json | None, **fields: Any) -> Response:
         **fields,
     }
     job = {"apiVersion": "ciuic.io/v1alpha1", "kind": "DeepSeekJob", "metadata": {"name": "rules"}, "spec": spec}
-    return api.dry_run_job(job)
+    return dry_run(api, job)
+
+
+def dry_run(api: ApiServer, job: Json) -> Response:
+    """Return the API server's response to a job, after checking that a local run judges its spec in the same way."""
+    from deepseekjob.manifests.rules import find_rule_errors  # Its library is installed only on Linux.
+
+    response = api.dry_run_job(job)
+    try:
+        errors = find_rule_errors(parse_spec(job))
+    except ValidationError:
+        return response  # Then the operator refuses the job, even if the API server does not.
+    assert bool(errors) == bool(response.error), (errors, response.error)
+    return response

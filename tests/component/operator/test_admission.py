@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from tests.component.operator.job_bodies import dry_run
 from tests.support.cluster.commands import Command, bind_command
 from tests.support.cluster.jobs import wait_until
 from tests.support.processes.installation import run_helm, run_installed_operator, wait_for_admission
@@ -279,6 +280,8 @@ def _wait_for_policies(server: ApiServer) -> None:
 def test_invalid_job_is_rejected(server: ApiServer, case: str) -> None:
     body, message = REFUSED[case]
     error = server.dry_run_job(body).error
+    if body["metadata"] == job()["metadata"]:
+        dry_run(server, body)
     # Kubernetes 1.34 and older report the field's type instead of its value.
     older_wording = message.replace("Invalid value: -1", 'Invalid value: "integer"')
     assert message in error or older_wording in error
@@ -286,7 +289,7 @@ def test_invalid_job_is_rejected(server: ApiServer, case: str) -> None:
 
 @pytest.mark.parametrize("case", ACCEPTED)
 def test_valid_job_is_accepted(server: ApiServer, case: str) -> None:
-    response = server.dry_run_job(ACCEPTED[case])
+    response = dry_run(server, ACCEPTED[case])
     assert (response.error, response.warning) == ("", "")
 
 

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from tests.component.operator.job_bodies import dry_run
 from tools.processes.api_server import ApiServer, get_jobs_path
 
 Json = dict[str, Any]
@@ -46,13 +47,13 @@ def job(training: Json, **spec: Any) -> Json:
     ],
 )
 def test_invalid_data_is_rejected_with_a_message(api: ApiServer, training: Json, message: str) -> None:
-    assert message in api.dry_run_job(job(training)).error
+    assert message in dry_run(api, job(training)).error
 
 
 def test_ids_on_both_hubs_are_accepted(api: ApiServer) -> None:
     sources = [{"path": "org/a", "subset": "b", "split": "c"}, {"path": "modelscope://org/a", "revision": "v1"}]
     training = {"data": {"sources": sources, "tokenizer": "modelscope://org/b", "onInvalid": "Skip"}}
-    assert not api.dry_run_job(job(training)).error
+    assert not dry_run(api, job(training)).error
 
 
 def test_only_weights_can_change_after_a_checkpoint(api: ApiServer) -> None:
