@@ -91,3 +91,18 @@ def test_a_model_is_pinned_to_its_commit(repository: tuple[str, Mirror], tmp_pat
     assert (weights / "model.safetensors").read_text() == "first"
     mirror.requests.clear()
     assert hub.download_model_files(name, commit, lambda: None) == directory and not mirror.requests
+
+
+@pytest.mark.parametrize("repository", ["modelscope://org/x"], indirect=True)
+@pytest.mark.parametrize("layout", ["models/org--x/snapshots/master", "hub/models/org/x"])
+def test_current_files_in_the_users_cache_are_reused(
+    repository: tuple[str, Mirror], tmp_path: Path, layout: str
+) -> None:
+    name, mirror = repository
+    cached = write_files(tmp_path / "MODELSCOPE_CACHE" / layout, {"a.safetensors": "same", "b.safetensors": "old"})
+    published = {"a.safetensors": "same", "b.safetensors": "new"}
+    commit = mirror.publish(write_files(tmp_path / "model", published))
+    directory = hub.download_weights(name, commit, list(published), lambda: None)
+    assert {file: (directory / file).read_text() for file in published} == published
+    assert not [request for request in mirror.requests if "a.safetensors" in request]
+    assert (cached / "b.safetensors").read_text() == "old"

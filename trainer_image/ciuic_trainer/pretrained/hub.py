@@ -125,7 +125,7 @@ def _explain_errors(model_id: str, kind: str, revision: str | None, field: str) 
     except GatedRepoError as error:
         raise ResourceError(
             f"{field}: access to {model_id} is restricted;"
-            " accept its license, and set HF_TOKEN from a Secret in spec.env"
+            " accept its license, and set HF_TOKEN (in a cluster, from a Secret in spec.env)"
         ) from error
     except RepositoryNotFoundError as error:
         raise ResourceError(
@@ -148,7 +148,8 @@ def _explain_errors(model_id: str, kind: str, revision: str | None, field: str) 
 
 def _choose_cache_directory() -> Path | None:
     """Return the user's Hugging Face cache, or else a directory in the job's cache volume. None selects the default."""
-    for variable, subdirectory in (("HF_HUB_CACHE", ""), ("HF_HOME", "hub"), (CACHE_ENV, "huggingface/hub")):
+    places = {"HF_HUB_CACHE": "", "HUGGINGFACE_HUB_CACHE": "", "HF_HOME": "hub", CACHE_ENV: "huggingface/hub"}
+    for variable, subdirectory in places.items():
         if directory := os.environ.get(variable):
             return Path(directory, subdirectory)
     return None

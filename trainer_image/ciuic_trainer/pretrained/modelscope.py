@@ -1,10 +1,11 @@
 """Downloads models and datasets from ModelScope, or from the mirror in MODELSCOPE_ENDPOINT."""
 
+import hashlib
 import os
 import re
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -79,6 +80,8 @@ def download_files(
             is_wanted = any(fnmatchcase(path, pattern) for pattern in patterns)
             if not is_wanted or any(fnmatchcase(path, pattern) for pattern in ignored):
                 continue
+            if not (directory / path).exists():
+                _link_cached_file(api, name, kind, path, file, directory / path, on_progress)
             # The client would read a cached file again to verify it. It has done so before giving the file its name.
             if not (_COMMIT.fullmatch(commit) and (directory / path).is_file()):
                 api.downloader.download_file(
@@ -94,6 +97,26 @@ def download_files(
                 )
             on_progress()
     return directory
+
+
+def _link_cached_file(
+    api: Any, name: str, kind: str, path: str, file: RemoteFile, target: Path, on_progress: Callable[[], object]
+) -> None:
+    """Reuse an identical file that another program has downloaded. The client keeps it by branch, not by commit."""
+    from modelscope_hub.errors import CacheNotFound
+
+    with suppress(CacheNotFound, OSError):
+        cached = api.downloader.download_file(
+            name.removeprefix(MODELSCOPE_SCHEME), kind, path, cache_dir=_choose_cache_directory(), local_files_only=True
+        )
+        digest = hashlib.sha256()
+        with cached.open("rb") as stream:
+            while block := stream.read(16 * 1024**2):
+                digest.update(block)
+                on_progress()
+        if digest.hexdigest() == file.sha256:
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.hardlink_to(cached.resolve())
 
 
 def _index_files(entries: Sequence[dict[str, Any]]) -> dict[str, RemoteFile]:
@@ -133,7 +156,7 @@ def _connect(name: str, kind: str, revision: str, field: str) -> Iterator[Any]:
     except (AuthenticationError, PermissionDeniedError) as error:
         raise ResourceError(
             f"{field}: access to {name} is restricted;"
-            " request access, and set MODELSCOPE_API_TOKEN from a Secret in spec.env"
+            " request access, and set MODELSCOPE_API_TOKEN (in a cluster, from a Secret in spec.env)"
         ) from error
     except NotExistError as error:
         raise ResourceError(
