@@ -5,7 +5,6 @@ Everything lives in a temporary directory and ends with this process.
 
 import asyncio
 import os
-import pydoc_data.topics
 import secrets
 import signal
 import sys
@@ -18,7 +17,6 @@ import yaml
 from ciuic.ipc.progress import ProgressReader
 from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
 from ciuic_api.stored_status import unpack_status
-from ciuic_trainer.commands.tokenize import Options, tokenize
 from tools import demo
 from tools.localcluster.layout import S3_BUCKET
 from tools.localcluster.output import Failure, report
@@ -38,19 +36,9 @@ LEFT_OUT = """\
   The tutorial in docs/quick-start.md needs real pods: run `make demo PODS=1` as root, or `make demo CONTEXT=NAME`."""
 
 
-def write_sample_data(directory: Path) -> Path:
-    """Tokenize Python's own documentation, because the example's sample text is only in the trainer image."""
-    text = directory / "sample.txt"
-    tokens = directory / "tokens"
-    text.write_text("\n".join(pydoc_data.topics.topics.values()))
-    tokenize([text], tokens, Options())
-    return tokens
-
-
-def submit_job(job: Job, store_endpoint: str, data: Path) -> None:
+def submit_job(job: Job, store_endpoint: str) -> None:
     body = yaml.safe_load((demo.ROOT / "deploy/examples/tiny.yaml").read_text())
     body["spec"]["checkpoint"]["s3"]["endpoint"] = store_endpoint
-    body["spec"]["training"]["data"] = {"path": str(data)}
     job.api.create_namespace(job.namespace)
     job.api.write("POST", api_server.get_jobs_path(job.namespace), body)
 
@@ -92,12 +80,11 @@ def run_demo(directory: Path) -> None:
         account = operator_process.grant(api)
         operator = stack.enter_context(operator_process.operator_process(account, directory / "operator"))
         operator.launch(**UNGUARDED)
-        data = write_sample_data(directory)
         until(operator.is_ready)
 
         demo.print_heading(f"Running deploy/examples/tiny.yaml. Killing rank 1 after step {demo.KILL_AT_STEP}")
         job = Job(api, demo.NAMESPACE, demo.JOB)
-        submit_job(job, store_endpoint, data)
+        submit_job(job, store_endpoint)
         keys = S3Server.environment() | {"AWS_SECRET_ACCESS_KEY": secret_key}
         pods = Pods(job, directory, keys | RANK_VARIABLES | UNGUARDED, None)
         stack.callback(pods.stop)

@@ -174,6 +174,8 @@ def exit_immediately(code: int) -> NoReturn:
 
 
 if __name__ == "__main__":
+    # PyTorch would replace some operators with Triton kernels, which need a C compiler and Python's headers.
+    os.environ.setdefault("TORCH_DISABLE_NATIVE_JIT", "1")
     if fork_points.STANDBY_ENV in os.environ:
         stand_by(Path(os.environ[fork_points.STANDBY_ENV]), sys.argv[1:])
         del sys.argv[1:]

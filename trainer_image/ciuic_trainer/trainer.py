@@ -29,6 +29,7 @@ from functools import partial
 
 import torch
 import torch.distributed
+import transformers
 
 from ciuic import progress
 from ciuic.ipc.messages import RankWarning, Sender
@@ -265,6 +266,7 @@ class Trainer:
         budget = measure_available_memory(self.device, self.env, training)
         self.training: Training = fit_to_memory(training, self.sources, env, budget)
         needed = budget.estimate(self.training, env.world_size)
+        self.estimated_memory_bytes = needed.device
         self._log_memory_estimate(needed)
         layout = budget.place_snapshots(needed)
         self.snapshot_buffers: int = BUFFERS
@@ -609,6 +611,9 @@ class Trainer:
             parameters=self.parameter_count,
             trainable_parameters=self.trainable_count,
             precision=self.precision.name,
+            device=self.device.name,
+            transformers=transformers.__version__,
+            estimated_memory_bytes=self.estimated_memory_bytes,
             peak_flops=self.usage.peak_flops,
             experts=self.engine.model_config._experts_implementation,
             kernels=self.kernels.enabled,

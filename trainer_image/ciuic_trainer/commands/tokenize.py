@@ -13,24 +13,23 @@ masks.
 import argparse
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
+from tokenizers import Tokenizer
 from tqdm import tqdm
 
 from ciuic_api.training.spec import Columns, OnInvalid, PromptFormat
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, Manifest, Split
 from ciuic_trainer.data.sources import LocalFiles
 from ciuic_trainer.errors import ConfigurationError
-from ciuic_trainer.preparation.builder import BuildOptions, Invalid, build_dataset, read_examples, write_manifest
+from ciuic_trainer.preparation.builder import BuildOptions, build_dataset, write_manifest
 from ciuic_trainer.preparation.encoder import END_TOKEN, Encoder
-from ciuic_trainer.preparation.examples import Text
+from ciuic_trainer.preparation.new_tokenizer import DEFAULT_VOCABULARY, train_tokenizer
 from ciuic_trainer.preparation.omissions import Omissions
 from ciuic_trainer.preparation.preview import describe_sample, read_first_samples
 from ciuic_trainer.preparation.raw_files import TOKEN_SUFFIXES, RawFile, find_local_files, split_suffixes
-from ciuic_trainer.preparation.readers import OnRead
 from ciuic_trainer.pretrained import hub
 
 PREVIEW_SAMPLES = 3
@@ -41,7 +40,7 @@ _ALPHABET = 256
 class Options(BuildOptions):
     tokenizer: Path | None = None
     """A model directory or tokenizer.json, or None to train a tokenizer on the input."""
-    vocabulary: int = 1024
+    vocabulary: int = DEFAULT_VOCABULARY
     """The vocabulary size of a newly trained tokenizer."""
     end_token: str | None = None
     """This token is appended to each document. The default is the tokenizer's EOS token."""
@@ -60,7 +59,7 @@ def tokenize(inputs: Sequence[Path], directory: Path, options: Options) -> Manif
     (directory / MANIFEST).unlink(missing_ok=True)
     if options.tokenizer is None:
         with _create_progress_bar(files, "tokenizer") as bar:
-            encoder = _train_tokenizer(files, options, bar.update)
+            encoder = train_tokenizer(files, options, bar.update, options.vocabulary, options.end_token or END_TOKEN)
     else:
         encoder = Encoder.load(
             options.tokenizer,
@@ -76,35 +75,6 @@ def tokenize(inputs: Sequence[Path], directory: Path, options: Options) -> Manif
 
 def _create_progress_bar(files: Sequence[RawFile], label: str) -> "tqdm[None]":
     return tqdm(desc=f"{label:>9}", total=sum(file.size_bytes for file in files), unit="B", unit_scale=True)
-
-
-def _train_tokenizer(files: Sequence[RawFile], options: Options, on_read: OnRead) -> Encoder:
-    """Train a byte-level BPE tokenizer on the training split."""
-    remedy = "pass the model's directory with --tokenizer"
-    if any(split_suffixes(file.name)[0] in TOKEN_SUFFIXES for file in files):
-        raise ConfigurationError(f"token files need the tokenizer that created them; {remedy}")
-    end_token = options.end_token or END_TOKEN
-    tokenizer = Tokenizer(models.BPE())
-    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.decoder = decoders.ByteLevel()
-    trainer = trainers.BpeTrainer(
-        vocab_size=options.vocabulary,
-        special_tokens=[end_token],
-        initial_alphabet=sorted(pre_tokenizers.ByteLevel.alphabet()),
-        show_progress=False,
-    )
-
-    def read_texts() -> Iterator[str]:
-        examples = read_examples(files, options, on_read, Omissions())
-        valid = (located for located in examples if not isinstance(located[1], Invalid))  # Encoding reports the others.
-        for number, (location, example) in enumerate(valid):
-            if not isinstance(example, Text):
-                raise ConfigurationError(f"{location} is a conversation, which needs a model's tokenizer; {remedy}")
-            if options.choose_split(number) is Split.TRAIN:
-                yield example.text.encode(errors="replace").decode()  # Encoding reports invalid Unicode later.
-
-    tokenizer.train_from_iterator(read_texts(), trainer=trainer)
-    return Encoder(tokenizer, end_token, flags_text=False)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -27,6 +27,11 @@ class Device:
         return self.torch.type == "cpu"
 
     @property
+    def name(self) -> str:
+        """The model of a CUDA device, or else the device type."""
+        return str(self.module.get_device_name(self.torch)) if self.torch.type == "cuda" else self.torch.type
+
+    @property
     def has_bf16(self) -> bool:
         """Whether the device has native bf16. CPUs and NVIDIA GPUs before Ampere only emulate it slowly."""
         if self.torch.type == "cuda":

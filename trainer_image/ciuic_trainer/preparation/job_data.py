@@ -24,7 +24,7 @@ from tokenizers import Tokenizer
 from ciuic import progress
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
-from ciuic_api.training.spec import RAW_DATA_FIELDS, RUN_SCHEME, OnInvalid, Source, Training
+from ciuic_api.training.spec import RAW_DATA_FIELDS, RUN_SCHEME, SAMPLE_DATA_PATH, OnInvalid, Source, Training
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, TokenFiles
 from ciuic_trainer.data.sources import FIELD, LocalFiles, open_dataset, require_compatible_sources
 from ciuic_trainer.errors import ConfigurationError, ResourceError
@@ -34,6 +34,7 @@ from ciuic_trainer.storage import S3_SCHEME, RemoteFolder, open_folder, open_rem
 from .builder import BuildOptions, build_dataset, write_manifest
 from .encoder import Encoder, list_tokenizer_files
 from .hub_datasets import download_dataset
+from .new_tokenizer import write_sample_dataset
 from .omissions import Omissions
 from .preview import describe_sample, read_first_samples
 from .raw_files import RawFile, find_local_files, find_remote_files
@@ -91,7 +92,7 @@ class JobData:
                         f"training.data.sources[].columns applies only to raw data, but {source.path} is already"
                         " tokenized; remove the field"
                     )
-            if None not in opened:
+            if None not in opened or self.locations == [SAMPLE_DATA_PATH]:
                 self._reject_unused_settings()
             elif training.data.tokenizer is not None:
                 self._tokenizer_dir = open_tokenizer(training.data.tokenizer, env)
@@ -194,9 +195,10 @@ class JobData:
             parts.append(path.encode())
         elif path.startswith(S3_SCHEME):
             files = find_remote_files(path, self._env)
-        else:
+        elif path != SAMPLE_DATA_PATH:
             files = find_local_files(path)
-        signature = self._hash([*parts, *(f"{file.name} {file.size_bytes} {file.version}".encode() for file in files)])
+        versions = [f"{file.name} {file.size_bytes} {file.version}".encode() for file in files]
+        signature = "sample" if path == SAMPLE_DATA_PATH else self._hash([*parts, *versions])
         stamp = directory / _STAMP
         if stamp.exists() and msgspec.json.decode(stamp.read_bytes(), type=_Stamp).signature == signature:
             self._log(f"data: using the cached tokens of {path}")
@@ -221,6 +223,10 @@ class JobData:
         partial_stamp.rename(stamp)
 
     def _tokenize(self, source: Source, files: Sequence[RawFile], directory: Path) -> None:
+        if source.path == SAMPLE_DATA_PATH:
+            self._log("data: using Python's documentation as the sample text, because this is not the trainer image")
+            write_sample_dataset(directory)
+            return
         data = self._training.data
         total_bytes = sum(file.size_bytes for file in files)
         names = ", ".join(file.name for file in files[:3])
