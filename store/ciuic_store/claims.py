@@ -3,10 +3,11 @@
 claims/g<generation>.lock.json                 the first bidder; written only if the store has create-if-absent
 claims/g<generation>.bid.<job UID>.json        the job wants to own the run
 claims/g<generation>.a<attempt>.<job UID>.json the job owns the run
+claims/g<generation>.a<attempt>.<job UID>.released.json   the job has stopped, and any job may bid
 
 Each change of owner starts a new generation. A job writes its bid, lists the bids, and claims the run only if it is the
 sole bidder. With read-after-write consistency, two bidders cannot both miss each other. The highest generation and
-attempt wins, so a delayed write cannot restore an earlier owner.
+attempt wins, so a delayed write cannot restore an earlier owner. After a release, even the same job must bid again.
 """
 
 import re
@@ -25,7 +26,7 @@ from ciuic_store.backends.base import (
     WriteConflictError,
 )
 
-_NAME = re.compile(r"g(?P<generation>\d+)\.(?:lock|(?:bid|a(?P<attempt>\d+))\.(?P<uid>[\w-]+))\.json")
+_NAME = re.compile(r"g(?P<generation>\d+)\.(?:lock|(?:bid|a(?P<attempt>\d+))\.(?P<uid>[\w-]+))(?:\.released)?\.json")
 
 
 class AmbiguousOwnerError(StoreRejectedError):
@@ -87,10 +88,10 @@ class ClaimLog:
         """
         claims = self.list_claims()
         owner = self._find_owner(claims, claimant.uid)
-        if owner is not None and owner.uid not in (claimant.uid, take_over):
+        if owner is not None and not _may_follow(claims, owner, claimant, take_over):
             return owner
         generation = claims[-1].generation if claims else 0
-        is_own_generation = owner is not None and owner.uid == claimant.uid
+        is_own_generation = owner is not None and owner.uid == claimant.uid and not owner.is_released
         is_owner = is_own_generation and claims[-1].attempt > 0  # Otherwise this job has only bid so far.
         if is_owner and owner is not None and owner.attempt >= claimant.attempt:
             return None if owner == claimant else owner
@@ -103,6 +104,14 @@ class ClaimLog:
         self._write(f"g{generation}.a{claimant.attempt}.{claimant.uid}", claimant)
         owner = self._read_back(generation, claimant)
         return None if owner == claimant else owner
+
+    def release(self, uid: str) -> None:
+        """Let other jobs claim the run, if the job `uid` owns it. None of its processes may still write to the run."""
+        claims = self.list_claims()
+        if claims and claims[-1].uid == uid and claims[-1].attempt:
+            owner = self._read(claims[-1].key)
+            name = f"g{claims[-1].generation}.a{owner.attempt}.{uid}.released"
+            self._write(name, msgspec.structs.replace(owner, is_released=True))
 
     def _bid(self, generation: int, claimant: Owner) -> Owner | None:
         """Bid for a generation, and return a rival if there is one."""
@@ -159,6 +168,13 @@ class ClaimLog:
             raise StoreUnreachableError(f"{key} has not been written yet") from error
         except msgspec.DecodeError as error:
             raise StoreRejectedError(f"{key} cannot be read ({error}): correct or delete it") from error
+
+
+def _may_follow(claims: Sequence[Claim], owner: Owner, claimant: Owner, take_over: str) -> bool:
+    if owner.uid in (claimant.uid, take_over):
+        return True
+    # An earlier owner would resume from its own checkpoints, and discard the progress that was made since.
+    return owner.is_released and all(claim.uid != claimant.uid for claim in claims)
 
 
 def find_attempt_owner(claims: Sequence[Claim], attempt: int) -> str | None:

@@ -50,11 +50,19 @@ def describe_key_difference(stored_key: str, job_key: str) -> str:
     for name in sorted({*stored, *current}):
         old = stored.get(name, _UNSET)
         new = current.get(name, _UNSET)
-        if old != new:
+        is_moved_model = name == "model.pretrained" and _omit_location(old) == _omit_location(new)
+        if old != new and not is_moved_model:
             messages.append(f"{name} is {_format_value(old)} in the checkpoint and {_format_value(new)} in this job")
     if len(messages) > _MAX_DIFFERENCES:
         messages[_MAX_DIFFERENCES:] = [f"and {len(messages) - _MAX_DIFFERENCES} more"]
     return "; ".join(messages)
+
+
+def _omit_location(model: object) -> object:
+    """Reduce a model's path to its last name. The trainer compares the config.json and frozen weights of a copy."""
+    if isinstance(model, str) and model.startswith(("/", "s3://")):
+        return "/" + model.rstrip("/").rpartition("/")[2]
+    return model
 
 
 def encode_sizes(architecture: "Architecture") -> dict[str, Any]:

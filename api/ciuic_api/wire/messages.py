@@ -245,6 +245,8 @@ class Owner(Message, frozen=True, kw_only=True):
     namespace: Name = ""
     name: Name = ""
     attempt: Int64 = 0
+    is_released: bool = False
+    """Whether the job has stopped, and has recorded that another one may continue the run."""
 
 
 class RunState(Message, frozen=True, kw_only=True):

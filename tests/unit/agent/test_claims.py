@@ -86,3 +86,27 @@ def test_takeover_cannot_reuse_attempt_numbers() -> None:
     with pytest.raises(StoreRejectedError, match="apply it again"):
         log.claim(owner("new", 5), take_over="old")
     assert log.read_owner("new") == owner("old", 5)
+
+
+def test_a_released_run_goes_to_at_most_one_job_even_if_its_owner_returns() -> None:
+    store = PlainStore()
+    open_log(store).claim(owner("a", 1), "")
+    open_log(store).release("a")
+    assert {winners for winners, _ in explore(store, {"a": [], "b": []})} == {"a", "b", ""}
+
+
+def test_a_release_lasts_until_the_next_claim() -> None:
+    log = open_log(PlainStore())
+    log.claim(owner("a", 1), "")
+    log.release("a")
+    assert log.claim(owner("a", 2), "") is None
+    log.release("b")
+    assert log.claim(owner("b", 3), "") == owner("a", 2)
+
+
+def test_an_earlier_owner_cannot_discard_the_progress_of_its_successor() -> None:
+    log = open_log(PlainStore())
+    for attempt, uid in enumerate("ab", 1):
+        assert log.claim(owner(uid, attempt), "") is None
+        log.release(uid)
+    assert log.claim(owner("a", 9), "") is not None

@@ -9,7 +9,7 @@ from ciuic_api.status.job import MAX_LINEAGE_LINKS, JobStatus, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
 from ciuic_api.wire.lineage import MAX_SKIPS, Attempt, CheckpointId, collect_skips_since, select_run_id, trace_lineage
-from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Preparation, Report, RunState, StoreState
+from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Owner, Preparation, Report, RunState, StoreState
 from ciuic_operator.model.plan import (
     KEEP,
     Detection,
@@ -178,13 +178,20 @@ def needs_run_grant(world: World) -> bool:
     run = agent.report.run
     if run is None or run.store is not StoreState.OK:
         return False
-    return run.owner is None or bool(get_takeover_uid(world, run.owner))
+    return run.owner is None or _may_take_over(world, run.owner)
+
+
+def _may_take_over(world: World, owner: Owner) -> bool:
+    # The directive does not name a released owner, because only the store knows whether that job has started again.
+    is_new_job = world.job.status.last_start_time is None
+    continues_released_run = owner.is_released and is_new_job and world.job.has_explicit_run
+    return continues_released_run or bool(get_takeover_uid(world, owner))
 
 
 def _check_run_owner(world: World, run: RunState) -> Plan | None:
     """Return a plan that waits if another job owns the checkpoint run and this job may not take it over."""
     owner = run.owner
-    if owner is None or owner.uid == world.job.uid or get_takeover_uid(world, owner):
+    if owner is None or owner.uid == world.job.uid or _may_take_over(world, owner):
         return None
     if lacks_takeover_annotation(world, owner):
         scope = "namespace" if owner.cluster == world.cluster else "cluster"

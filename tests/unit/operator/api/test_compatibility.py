@@ -85,3 +85,12 @@ def test_unsupported_key_version_is_reported() -> None:
 def test_children_of_a_very_long_name_are_compared_as_one_value() -> None:
     stored = json.dumps(json.loads(DEFAULT_KEY) | {"x" * 1000: {"a": 1, "b": 2}})
     assert describe_key_difference(stored, DEFAULT_KEY).count("x" * 1000) == 1
+
+
+@pytest.mark.parametrize(
+    ("moved", "is_compatible"),
+    [("/models/base/", True), ("s3://bucket/base", True), ("/home/me/instruct", False), ("base", False)],
+)
+def test_a_model_directory_may_move(moved: str, is_compatible: bool) -> None:
+    keys = [make_key(model={"pretrained": name}) for name in ("/home/me/base", moved)]
+    assert (describe_key_difference(*keys) == "") is is_compatible

@@ -300,6 +300,24 @@ CASES: tuple[Case, ...] = (
         Reason.RUN_OWNED,
         message_contains("ciuic.io/take-over-run: far"),
     ),
+    *(
+        Case(
+            name,
+            world(
+                replace(job(NEW_STATUS), has_explicit_run=has_explicit_run),
+                PODS,
+                {
+                    0: quiesced_report(0, 0, run=run_state(0, owner=Owner(uid="far", cluster="pc", is_released=True))),
+                    1: quiesced_report(1, 0),
+                },
+            ),
+            reason,
+        )
+        for name, has_explicit_run, reason in (
+            ("a released run is continued by a job that names it", True, Reason.WAITING_FOR_AGENTS),
+            ("a released run is not continued by a mere namesake", False, Reason.RUN_OWNED),
+        )
+    ),
     Case(
         "the annotation allows a takeover from another cluster",
         world(
