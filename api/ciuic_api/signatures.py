@@ -447,7 +447,10 @@ OUT_OF_MEMORY = Signature(
         "An allocation has failed, or the container has reached its memory limit.",
         "内存分配失败，或容器已达到内存上限。",
     ),
-    Text("Raise limits.memory in spec.resources.", "请调大 spec.resources 中的 limits.memory。"),
+    Text(
+        "Use less memory or, in a cluster, raise limits.memory in spec.resources.",
+        "请减少内存用量；在集群中也可以调大 spec.resources 中的 limits.memory。",
+    ),
     pattern=r"[Oo]ut.?[Oo]f.?[Mm]emory|\bMemoryError|bad_alloc|ALLOC_FAILED|[Cc]an(?:no|')t allocate memory",
     symptom="`MemoryError`, `Cannot allocate memory`, or a kill by the kernel at the limit",
     is_self_explanatory=True,

@@ -25,6 +25,7 @@ from deepseekjob import Job
 from deepseekjob.cluster.job_summary import may_have_outputs, summarize_job
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
+from deepseekjob.cluster.machine import Machine
 from deepseekjob.cluster.ownership import ObjectKind
 from deepseekjob.cluster.purge import PurgePlan, PurgeRefusedError, list_owned_runs, plan_purge, purge_run
 from deepseekjob.cluster.store import locate_deleted_run, locate_run, open_run_store
@@ -92,6 +93,10 @@ def _delete_job(cluster: Cluster, body: Json) -> None:
     name = body["metadata"]["name"]
     job = summarize_job(body)
     location = RunLocation.from_job(body)
+    if isinstance(cluster, Machine) and not cluster.get_run(name).is_running():
+        from ciuic_cli.local.foreground import remove_hidden_files  # Only Linux can import the agent.
+
+        remove_hidden_files(cluster.get_run(name))
     Job(cluster, name).delete()
     out.print(f"Deleted job {name}.")
     if location is None and cluster.is_local:

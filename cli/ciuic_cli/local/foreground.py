@@ -2,6 +2,7 @@
 
 import importlib.util
 import os
+import shutil
 import signal
 import sys
 import time
@@ -13,6 +14,7 @@ from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
+from ciuic_agent.guest import remove_leftovers
 from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import AGENT_PREFIX, parse_line
 from ciuic_api.reasons import Reason
@@ -90,9 +92,21 @@ def prepare_run(run: RunDirectory, job: Json, *, is_resume_forced: bool = False)
     if problem := find_spec_problem(parse_job(body)):
         raise ClientError(problem[1])
     if "status" not in body:
+        remove_hidden_files(run)
         for path in (*run.path.glob("*.json"), run.log, run.rotated_log):
             path.unlink(missing_ok=True)
     return body
+
+
+def remove_hidden_files(run: RunDirectory) -> None:
+    """Delete what the agents of a run that will not continue have left outside its directory."""
+    remove_leftovers(run.path)
+    if job := run.read("job"):
+        saves = job["spec"]["checkpoint"].get("directory") or summarize_job(job).discovered_directory
+        if saves:
+            from ciuic_agent.saves.disk import find_state_dir  # Most starts do not need this slow import.
+
+            shutil.rmtree(find_state_dir(saves, job["metadata"]["uid"]) / "0", ignore_errors=True)
 
 
 def _announce(run: RunDirectory, body: Json, job: JobSummary) -> None:

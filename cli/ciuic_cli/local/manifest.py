@@ -6,13 +6,14 @@ Each setting is applied, listed as not applied because it only concerns pods, or
 import hashlib
 import json
 import os
+import re
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ciuic.ipc.launchers import CHOOSES_SIZE
 from ciuic_agent.health.gpu_selection import list_visible_gpus
 from ciuic_api import names
-from ciuic_api.launchers import expand_command
+from ciuic_api.launchers import expand_command, find_launcher
 from ciuic_api.plurals import format_count
 from ciuic_api.schema import without_nulls
 from ciuic_api.spec.checkpoint import PVC_SCHEME
@@ -79,6 +80,8 @@ def build_local_job(task: Task, root: Path) -> LocalJob:
     _refuse_fields(spec)
     environ = _build_environ(spec, task)
     _choose_hardware(spec, task, environ)
+    if task.file is None and not task.gpus:
+        _leave_size_to_command(spec, environ)
     if removed := [field for field in POD_FIELDS if _remove_field(spec, field)]:
         report_hint(f"Not applied, because they only concern pods: {', '.join(removed)}.")
     _resolve_paths(spec, find_base_directory(task))
@@ -178,8 +181,6 @@ def _build_environ(spec: Json, task: Task) -> dict[str, str]:
 
 
 def _choose_hardware(spec: Json, task: Task, environ: dict[str, str]) -> None:
-    if task.file is None and not task.gpus:
-        environ[CHOOSES_SIZE] = "1"
     if spec.get("accelerator", Accelerator.NVIDIA) != Accelerator.NVIDIA:
         return
     gpus = len(list_visible_gpus(environ))
@@ -192,6 +193,17 @@ def _choose_hardware(spec: Json, task: Task, environ: dict[str, str]) -> None:
             f"the job needs {format_count(ranks, 'NVIDIA GPU')}, but {gpus} can be used here; check nvidia-smi and"
             f" CUDA_VISIBLE_DEVICES, or add --gpus {gpus}{'' if gpus else ' to train on the CPU'}"
         )
+
+
+def _leave_size_to_command(spec: Json, environ: dict[str, str]) -> None:
+    """Let the command start as many workers as it would alone. Restarts are faster if that number is known."""
+    environ[CHOOSES_SIZE] = "1"
+    del spec["ranksPerNode"]
+    option = re.search(
+        r" --(?:nproc[-_]per[-_]node|num[-_]processes|num_gpus)[= ]([1-9]\d*) ", " ".join(spec["command"])
+    )
+    if option and find_launcher(spec["command"]):
+        spec["ranksPerNode"] = int(option[1])
 
 
 def _remove_field(spec: Json, field: str) -> bool:

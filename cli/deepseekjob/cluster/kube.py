@@ -1,4 +1,7 @@
-"""The CLI's client for the Kubernetes API server."""
+"""The CLI's client for the Kubernetes API server.
+
+Functions import the Kubernetes library when they need it, because that would delay the start of each local run.
+"""
 
 import base64
 import json
@@ -17,7 +20,6 @@ from typing import Any
 import urllib3
 import websocket
 import yaml
-from kubernetes import client, config, stream
 
 from ciuic_api import GROUP, KIND, PLURAL, VERSION
 from ciuic_api.names import (
@@ -338,6 +340,8 @@ class Cluster:
         return ExecStream(channel, pod, timeout_seconds, create_error)
 
     def _start_command(self, pod: str, command: Sequence[str], **options: bool) -> Any:
+        from kubernetes import client, stream
+
         api = client.CoreV1Api(client.ApiClient(self._api.configuration))  # stream() modifies the client that it uses.
         try:
             return stream.stream(
@@ -435,6 +439,8 @@ class Cluster:
         read_timeout: bool = True,
     ) -> urllib3.BaseHTTPResponse:
         """Send an API request and return the response with its body unread. Raises ClientError for an error status."""
+        from kubernetes import client
+
         headers = {"Accept": "application/json", "Content-Type": content_type}
         prepared = self._api.param_serialize(
             method,
@@ -463,6 +469,8 @@ def merge_class(job: Json, job_class: JobClass) -> Json:
 def connect(kubeconfig: Path | None, context: str | None, namespace: str | None) -> Cluster:
     """Connect to a cluster using --kubeconfig, KUBECONFIG, ~/.kube/config or the pod's service account, in that
     order."""
+    from kubernetes import client, config
+
     configuration = client.Configuration()
     configuration.retries = False
     paths = _get_kubeconfig_paths(kubeconfig)
@@ -488,6 +496,8 @@ def _create_api_client(configuration: Any) -> Any:
 
     From Python 3.13 on, strict X.509 checks would refuse the CA of many clusters.
     """
+    from kubernetes import client
+
     api = client.ApiClient(configuration)
     if not configuration.verify_ssl:  # The kubeconfig asks for this, and urllib3 would warn about each request.
         host = re.escape(urllib3.util.parse_url(configuration.host).host or "")
@@ -508,6 +518,8 @@ def _create_api_client(configuration: Any) -> Any:
 
 def list_contexts(kubeconfig: Path | None) -> list[str]:
     """Return the names of the kubeconfig's contexts. Raises ClientError."""
+    from kubernetes import config
+
     try:
         return [entry["name"] for entry in config.list_kube_config_contexts(_get_kubeconfig_paths(kubeconfig))[0]]
     except (config.ConfigException, yaml.YAMLError, OSError) as error:
@@ -537,6 +549,8 @@ def _resolve_context(paths: str, requested: str | None) -> tuple[str | None, str
 
 
 def _connect_in_cluster(configuration: Any, namespace: str | None) -> Cluster:
+    from kubernetes import config
+
     try:
         config.load_incluster_config(client_configuration=configuration)
         default_namespace = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace").read_text().strip()
@@ -576,7 +590,7 @@ def _root_cause(error: BaseException) -> str:
     return str(error).rpartition(": ")[2].strip() or str(error)
 
 
-def _extract_exec_error(error: client.ApiException) -> str:
+def _extract_exec_error(error: Any) -> str:
     """Extract the server's message from a failed exec handshake, whose error text also contains the HTTP headers."""
     parts = str(error.reason).split(" -+-+- ")
     try:

@@ -125,10 +125,12 @@ class Machine(Cluster):
         return RunDirectory(self.root / "state" / name)
 
     def read_cluster_uid(self) -> str:
-        link = self.root / "id"
-        with suppress(FileExistsError):
-            link.symlink_to(str(uuid.uuid4()))  # Unlike a file, a link is created with its content.
-        return link.readlink().name
+        """Return the ID by which the claims in a store name this directory."""
+        with (self.root / "id").open("a+") as file:
+            if not file.tell():  # If two runs do this at once, both use the first line.
+                file.write(f"{uuid.uuid4()}\n")
+            file.seek(0)
+            return file.readline().strip()
 
     def with_namespace(self, namespace: str) -> Cluster:
         return self

@@ -69,7 +69,7 @@ def test_secret_reaches_the_ranks_but_not_the_state() -> None:
 def test_paths_are_relative_to_the_file_and_the_store_to_the_shell(tmp_path: Path) -> None:
     Path("jobs/chat.jsonl").touch()
     Path("jobs/base").mkdir()
-    training = {"model": {"pretrained": "base"}, "data": {"path": "chat.jsonl"}, "export": {"path": "out"}}
+    training: Json = {"model": {"pretrained": "base"}, "data": {"path": "chat.jsonl"}, "export": {"path": "out"}}
     training |= {"epochs": 1, "sequenceLength": 64}
     spec = build({"training": training, "checkpoint": {"path": "s3://bucket"}}, store="store").body["spec"]
     assert spec["training"]["model"]["pretrained"] == f"{tmp_path}/jobs/base"

@@ -304,6 +304,8 @@ def _check_lasting_warning(reason: WarningReason, world: World, status: JobStatu
 
 def _check_stage_size(world: World, status: JobStatus) -> Detection:
     """Report a stage of another size. It may be a smoke test or an evaluation, so it does not fail the job."""
+    if world.is_attended and "ranks_per_node" not in world.job.spec.model_fields_set:
+        return None
     for report in world.attempt_reports:
         if report.launch is None or report.launch.needs_pods:
             continue
