@@ -10,7 +10,7 @@ import tempfile
 import time
 from pathlib import Path
 
-ROUNDS = 7
+ROUNDS = 5
 TRAINING = """
 import json, time, torch
 torch.set_num_threads(1)
@@ -18,7 +18,7 @@ torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.TransformerEncoderLayer(256, 4, 1024))
 optimizer = torch.optim.AdamW(model.parameters())
 times = []
-for _ in range(200):
+for _ in range(100):
     model(torch.randn(128, 8, 256)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()

@@ -557,12 +557,13 @@ ASCEND_ERROR = Signature(
 PACKAGE_MISSING = Signature(
     "PackageMissing",
     Scope.SPEC,
-    Text("A Python package or module is not in the pod.", "Pod 中缺少某个 Python 包或模块。"),
+    Text("A Python package or module is not installed.", "缺少某个 Python 包或模块。"),
     Text(
-        "List packages in requirements.txt or pyproject.toml and start the job with `kubectl deepseek run`, which"
+        "Install the package. In a cluster, list packages in requirements.txt or pyproject.toml and start the job with"
+        " `deepseekjob run`, which"
         " installs them and uploads your own modules. For an extra or a group such as dev, add --extra NAME."
         " Alternatively, use an image that has them.",
-        "请将依赖写入 requirements.txt 或 pyproject.toml，并用 `kubectl deepseek run` 启动任务，"
+        "请安装该包。在集群中，请将依赖写入 requirements.txt 或 pyproject.toml，并用 `deepseekjob run` 启动任务，"
         "它会安装依赖并上传你自己的模块。对于 extra 或 dev 等依赖组，请加上 --extra NAME。也可以使用已包含它们的镜像。",
     ),
     pattern=(
@@ -577,9 +578,9 @@ SCRIPT_MISSING = Signature(
     Scope.SPEC,
     Text("The script is not in the pod.", "Pod 中没有该脚本。"),
     Text(
-        "Check the script's path. `kubectl deepseek run` uploads the current directory;"
+        "Check the script's path. In a cluster, `deepseekjob run` uploads the current directory;"
         " otherwise the script must be in the image or on a volume.",
-        "请检查脚本路径。`kubectl deepseek run` 会上传当前目录；否则脚本必须位于镜像或存储卷中。",
+        "请检查脚本路径。在集群中，`deepseekjob run` 会上传当前目录；否则脚本必须位于镜像或存储卷中。",
     ),
     pattern=r": can't open file '",
     symptom="`python: can't open file 'train.py'`",
@@ -604,9 +605,9 @@ COMMAND_NOT_FOUND = Signature(
     Scope.SPEC,
     Text("The command's program is not in the image.", "镜像中没有该命令对应的程序。"),
     Text(
-        "Correct the program's name, add its package to the project's requirements, or use an image that has it."
+        "Correct the program's name, or install it. In a cluster, add it to the project's requirements or the image."
         " In a job file, each word of the command must be a separate item, as in command: [python, train.py].",
-        "请更正程序名，或把它所在的包加入项目依赖，或使用包含它的镜像。"
+        "请更正程序名，或安装该程序。在集群中，请把它加入项目依赖或镜像。"
         "在任务文件中，命令的每个单词都必须是单独的一项，例如 command: [python, train.py]。",
     ),
     pattern=r" cannot be started: \[Errno 2\]|: command not found$|: \d+: \S+: not found$",

@@ -33,7 +33,7 @@ from ciuic_agent.ranks.log_watch import LogWatcher
 from ciuic_agent.ranks.loss_lines import LossTracker
 from ciuic_agent.ranks.parents import OTHER_SIZE_OBSTACLE, CommandParents, ForkedRanks, Standby
 from ciuic_agent.ranks.per_node import LauncherProcesses, WorkerDiscovery
-from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, start_rank
+from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, interrupt_shells, start_rank
 from ciuic_agent.ranks.ray_cluster import RayCluster
 from ciuic_agent.ranks.reporting import (
     MetricsTracker,
@@ -177,8 +177,10 @@ class RankGroup:
         """Ask the ranks to stop. A command whose parents are kept does not notice it."""
         if self.parents is not None and self._survivors.parents:
             self.parents.terminate_workers(self._ranks)
-        else:
-            self.processes.terminate()
+            return
+        if self._config.is_guest:
+            interrupt_shells(os.getpid(), procfs.scan_processes())
+        self.processes.terminate()
 
     async def check_parents(self) -> None:
         """Start the built-in trainer's parent if it has died, or give up a command whose code or inputs have

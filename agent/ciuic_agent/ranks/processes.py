@@ -357,6 +357,24 @@ def find_sigterm_targets(leader: int) -> list[int]:
     return programs + [pid for pid in shells if _has_trap(pid)]
 
 
+def interrupt_shells(parent: int, processes: Mapping[int, procfs.Stat]) -> None:
+    """Keep the wrapper shells below `parent` from running their next lines, as Ctrl+C in a terminal does.
+
+    A shell is paused while its programs save, and ended once they have exited. Call this until it has ended.
+    """
+    for pid, stat in processes.items():
+        if stat.parent != parent or not stat.is_alive or procfs.read_executable_name(pid) not in SHELLS:
+            continue
+        if _has_trap(pid):
+            continue
+        if any(child.parent == pid and child.is_alive for child in processes.values()):
+            send_signal(pid, signal.SIGSTOP)
+            interrupt_shells(pid, processes)
+        else:
+            send_signal(pid, signal.SIGTERM)
+            send_signal(pid, signal.SIGCONT)
+
+
 def _handles_sigterm(pid: int, processes: Mapping[int, procfs.Stat]) -> bool:
     """Return whether a program handles SIGTERM. A parent at its fork point passes the signal on to its worker."""
     if procfs.read_file(pid, "comm").strip() != fork_points.PROCESS_NAME.encode():

@@ -1,7 +1,7 @@
 """Decides whether a command continues the run that has its name.
 
 An unfinished run continues if nothing has changed, or with --resume. Besides the spec, the scripts and the
-configuration files on the command line are compared, because that is where most programs have their settings.
+configuration files that the command line or its shell scripts name are compared, because they have the settings.
 """
 
 import hashlib
@@ -38,7 +38,10 @@ def describe_inputs(spec: Json) -> Json:
     files = {}
     for name in filter(os.path.isfile, names):
         with suppress(OSError), Path(name).open("rb") as file:
-            files[name] = f"{Path(name).stat().st_size} {hashlib.sha256(file.read(MAX_HASHED_BYTES)).hexdigest()}"
+            content = file.read(MAX_HASHED_BYTES)
+            if name.endswith(".sh") and name not in files:  # The loop also visits these.
+                names += SETTINGS_FILE.findall(content.decode(errors="replace"))
+            files[name] = f"{Path(name).stat().st_size} {hashlib.sha256(content).hexdigest()}"
     return {"fields": inputs, "files": files}
 
 

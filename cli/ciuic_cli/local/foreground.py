@@ -24,7 +24,7 @@ from ciuic_cli.common.console import err, out, print_hint, print_line
 from ciuic_cli.views.progress import ProgressReporter
 from ciuic_cli.views.status import render_progress_line
 from ciuic_operator.planner.lifecycle.validation import find_spec_problem
-from deepseekjob.cluster.job_summary import JobSummary, summarize_job
+from deepseekjob.cluster.job_summary import JobSummary, read_status, summarize_job
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.machine import Machine, RunDirectory
@@ -88,10 +88,13 @@ def prepare_run(run: RunDirectory, job: Json, *, is_resume_forced: bool = False)
             f"the built-in trainer is not installed in {sys.prefix}; run `pip install '.[trainer]'` in the repository"
         )
     job = job | {"inputs": describe_inputs(job["spec"])}
-    body = continue_or_begin(job, run.read("job"), datetime.now(UTC), is_forced=is_resume_forced)
+    previous = run.read("job")
+    body = continue_or_begin(job, previous, datetime.now(UTC), is_forced=is_resume_forced)
     if problem := find_spec_problem(parse_job(body)):
         raise ClientError(problem[1])
     if "status" not in body:
+        if read_status(previous).state is State.COMPLETE:
+            print_hint("This command has completed before. It runs again, as it would without deepseekjob.")
         remove_hidden_files(run)
         for path in (*run.path.glob("*.json"), run.log, run.rotated_log):
             path.unlink(missing_ok=True)

@@ -9,9 +9,11 @@ The runner has its own thread, because a terminal can block its writer for any l
 
 import asyncio
 import hmac
+import json
 import queue
 import secrets
 import threading
+import zlib
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -61,7 +63,7 @@ SUSPENSION = {"spec": {"runPolicy": {"suspend": True}}}
 
 
 def parse_job(body: Json) -> Job:
-    return parse(body, default_image=NODE).job
+    return parse(body, default_image="none").job
 
 
 class Runner:
@@ -234,6 +236,9 @@ class Runner:
         config = build_agent_config(self.job, incarnation, self._platform, no_pod, no_pod)
         config = msgspec.structs.replace(config, excluded_paths=(*config.excluded_paths, self._machine.root.name))
         self._store = config.store
+        # The hook takes other settings for another stage of the script, unless it knows that the user has edited them.
+        edits = zlib.crc32(json.dumps(self._body["inputs"], sort_keys=True).encode())
+        config = msgspec.structs.replace(config, program_checksum=edits)
         self._token = secrets.token_urlsafe()
         self.agent = GuestAgent(self._run.path, config, self._environ, self._token, self._lock_fd)
         self._log_writer = threading.Thread(target=self._write_log, args=(self.agent.output,), daemon=True)

@@ -32,9 +32,16 @@ class ProgressReporter:
             has_just_restarted = job.state == State.RUNNING and bool(self._reported) and key not in self._reported
             if job.state == State.RESTARTING or has_just_restarted or "stop" in self._reported:
                 texts["stop"] = f"The job restarts by itself. To stop it:  {self._stop_command}"
-        if not self._shows_states and job.problem is None:
+        if not self._shows_states and (job.problem is None or job.state == State.RUNNING):
             resume = job.resume
-            if resume and resume.checkpoint and resume.attempt >= self._first_attempt and resume.outcome in CONTINUED:
+            if job.problem is not None:
+                texts[job.reason] = _describe_problem(job.problem)
+            if (
+                resume
+                and resume.checkpoint
+                and resume.attempt == job.attempt >= self._first_attempt
+                and resume.outcome in CONTINUED
+            ):
                 texts[f"resume {resume.attempt}"] = (
                     f"Resumed from checkpoint {resume.checkpoint.step}: {resume.outcome}."
                 )

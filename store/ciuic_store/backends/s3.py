@@ -339,8 +339,9 @@ class S3Store(Store):
     def _translate_error(self, error: Exception, key: str) -> StoreError:
         if isinstance(error, (NoCredentialsError, PartialCredentialsError)):
             return StoreRejectedError(
-                f"no credentials for {self.location}: set checkpoint.secretName to a Secret that has them, or give the"
-                " job's service account a cloud role. Outside a job, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+                f"no credentials for {self.location}: in a cluster, set checkpoint.secretName to a Secret that has"
+                " them, or give the job's service account a cloud role. Elsewhere, set"
+                " AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )
         if isinstance(error, ParamValidationError):
             return StoreRejectedError(f"{self.location} is not a valid checkpoint location: {error}")

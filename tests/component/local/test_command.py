@@ -93,6 +93,16 @@ def test_killed_runner_costs_no_restart_and_an_edit_needs_consent(project: Path)
     assert (run.job.state, run.job.restarts.total) == (State.COMPLETE, 0)
 
 
+@pytest.mark.parametrize("line", ["python train.py", "python train.py | tee log"])
+def test_wrapper_script_does_not_go_on_after_ctrl_c(project: Path, line: str) -> None:
+    (project / "run.sh").write_text(f"{line}\nrm -r out\n")
+    with start_run(project, *TRAIN[:-2], "bash", "run.sh") as run:
+        run.wait_until(lambda job: job.last_checkpoint)
+        run.process.send_signal(signal.SIGINT)
+        assert run.wait() == 130
+    assert find_last_save(project) > 3
+
+
 def test_failed_run_continues_from_its_checkpoint(project: Path) -> None:
     with start_run(project, "--max-restarts", "0", *TRAIN) as run:
         run.wait_until(lambda job: job.last_checkpoint)

@@ -94,9 +94,12 @@ def begin(spec: Json, previous: Json, *, is_forced: bool = False) -> Json:
     return continue_or_begin(body | {"inputs": describe_inputs(body["spec"])}, previous, NOW, is_forced=is_forced)
 
 
-@pytest.mark.parametrize("command", [["train", "sft.yaml"], ["train", "--config=sft.yaml"], ["sh", "-c", "a sft.yaml"]])
+@pytest.mark.parametrize(
+    "command", [["train", "sft.yaml"], ["train", "--config=sft.yaml"], ["sh", "-c", "a sft.yaml"], ["sh", "run.sh"]]
+)
 def test_edited_configuration_is_not_continued_silently(command: list[str]) -> None:
     spec = {"command": command}
+    Path("run.sh").write_text("train sft.yaml")
     Path("sft.yaml").write_text("rate: 1")
     previous = begin(spec, {}) | {"status": SAVED}
     assert "status" in begin(spec | {"runPolicy": {"activeDeadlineSeconds": 60}}, previous)
