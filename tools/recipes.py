@@ -50,7 +50,7 @@ class Recipe:
         ranks = spec["ranksPerNode"]
         limit_bytes = quantity_bytes(spec["resources"]["limits"]["memory"])
         budget = MemoryBudget(host=limit_bytes // ranks, device=self.gpu_gb * 10**9, snapshots=SnapshotSpace())
-        training = Training.model_validate(spec["training"]).with_deepspeed_overrides(ranks)
+        training = Training.model_validate(spec["training"]).resolve(ranks)
         model = training.model.with_stored_config(CONFIGS[str(training.model.pretrained)])
         training = training.model_copy(update={"model": model})
         return resolve_auto_sizes(training, ranks, budget, training.get_sequence_length()), ranks, budget

@@ -88,7 +88,7 @@ def _join_job(fields: dict[str, Any], ranks: int, *, zero_outputs: bool) -> Trai
     for name in ("broadcast", "all_reduce", "all_gather", "reduce_scatter_tensor", "reduce_scatter_single"):
         setattr(torch.distributed, name, lambda *_, **__: _Finished())
     _replace(engine_builder, initialize_weights=_do_nothing, verify_initialization=_do_nothing)
-    return Training.model_validate({"steps": 9, **fields}).with_deepspeed_overrides(ranks)
+    return Training.model_validate({"steps": 9, **fields}).resolve(ranks)
 
 
 def _build_engine(training: Training, dtype: torch.dtype) -> Engine:

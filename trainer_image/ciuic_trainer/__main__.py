@@ -144,7 +144,7 @@ def read_training(env: RankEnv, arguments: Sequence[str]) -> Training:
         raise ConfigurationError(f"training.deepspeed: {problems}")
     if env.elastic_world_sizes is not None and (problem := find_partition_error(training, env.local_world_size)):
         raise ConfigurationError(problem)
-    return training.with_deepspeed_overrides(env.full_world_size)
+    return training.resolve(env.full_world_size)
 
 
 def stand_by(directory: Path, modules: Sequence[str]) -> None:

@@ -48,7 +48,7 @@ def find_deepspeed_error(training: "Training", world_size: int) -> str | None:
     """Return one message that lists every problem of the job's DeepSpeed configuration, or None if there is none."""
     if training.deepspeed is None:
         return None
-    resolved = training.with_deepspeed_overrides(world_size)
+    resolved = training.resolve(world_size)
     problems = [
         *training.deepspeed.parsed.errors,
         *_find_batch_conflicts(resolved, world_size),

@@ -700,7 +700,7 @@ class Training(Schema):
         """Return the job's ZeRO settings. Sizes that are "auto" are not resolved."""
         return self.deepspeed_config().settings.zero_optimization
 
-    def with_deepspeed_overrides(self, world_size: int) -> Self:
+    def resolve(self, world_size: int) -> Self:
         """Return the training settings with the valid values from the DeepSpeed configuration applied."""
         if self.deepspeed is None:
             return self

@@ -218,7 +218,7 @@ def describe_memory(job: Json) -> str | None:
             "an unknown amount of memory, because the model's size cannot be determined here;"
             " it is checked when the job starts"
         )
-    resolved = spec.training.model_copy(update={"model": model}).with_deepspeed_overrides(spec.world_size)
+    resolved = spec.training.model_copy(update={"model": model}).resolve(spec.world_size)
     if detail := find_model_size_error(resolved, spec.min_world_size):
         raise ClientError(detail)
     estimate = estimate_memory(resolved, spec.min_world_size, cpu=spec.accelerator is Accelerator.CPU)
@@ -243,7 +243,7 @@ def resolve_training(job: Json) -> Training | None:
         return None
     if errors := list(find_range_errors(settings, "training")):
         raise ClientError("\n".join(errors))
-    return settings.with_deepspeed_overrides(spec.world_size)
+    return settings.resolve(spec.world_size)
 
 
 def _format_error(problem: Mapping[str, Any]) -> str:

@@ -162,7 +162,7 @@ def test_configuration_trains_and_resumes_exactly(
     assert config["gathered_as_one"] == [f"model.layers.{number}" for number in range(3)]
     assert (config["kept_gathered"] > 0) == ("stage3_param_persistence_threshold" in block["zero_optimization"])
     assert [record["message"].startswith(warning) for record in attempt.records("warning")] == [True] * bool(warning)
-    needed = estimate_memory(running.training.with_deepspeed_overrides(2), 2, cpu=True)
+    needed = estimate_memory(running.training.resolve(2), 2, cpu=True)
     assert config["bytes_on_disk"] == pytest.approx(needed.on_disk, rel=0.05)
     losses = attempt.losses()
     assert losses[1] - losses[STEPS] > 0.1
@@ -242,7 +242,7 @@ def run_deepspeed_scheduler(kind: str, params: dict[str, Any], steps: int) -> li
 )
 def test_learning_rates_equal_those_of_deepspeed(context: ForkServerContext, kind: str, params: dict[str, Any]) -> None:
     config = {"optimizer": {"params": {"lr": 0.5}}, "scheduler": {"type": kind, "params": params}}
-    fields = Training.model_validate({"steps": 30, "deepspeed": config}).with_deepspeed_overrides(1)
+    fields = Training.model_validate({"steps": 30, "deepspeed": config}).resolve(1)
     rates = [fields.compute_learning_rate(step, fields.learning_rate.warmup_steps) for step in range(1, 31)]
     assert rates == pytest.approx(call(context, run_deepspeed_scheduler, kind, params, 30), rel=1e-12)
 
@@ -272,9 +272,7 @@ def build_scaler_settings(fp16: dict[str, float]) -> dict[str, float]:
     from ciuic_trainer.engine.device import Device
     from ciuic_trainer.engine_builder import build_deepspeed_config
 
-    fields = Training.model_validate(
-        {"steps": 1, "deepspeed": {"fp16": {"enabled": True, **fp16}}}
-    ).with_deepspeed_overrides(2)
+    fields = Training.model_validate({"steps": 1, "deepspeed": {"fp16": {"enabled": True, **fp16}}}).resolve(2)
     deepspeed_config = build_deepspeed_config(fields, torch.float16, Device(torch.device("cpu"), torch.cpu, "gloo"))
     assert not deepspeed_config["bf16"]["enabled"]
     config = DeepSpeedFP16Config(**deepspeed_config["fp16"])

@@ -71,7 +71,7 @@ def choose_for_device(kind: str, capability: tuple[int, int], precision: str) ->
     from ciuic_trainer.model.precision import choose_precision
 
     module = SimpleNamespace(get_device_capability=lambda _device: capability)
-    training = Training.model_validate({"steps": 1, "precision": precision}).with_deepspeed_overrides(2)
+    training = Training.model_validate({"steps": 1, "precision": precision}).resolve(2)
     choice = choose_precision(training, Device(torch.device(kind, 0), module, ""))
     return choice.name, " ".join(choice.warnings)
 
@@ -130,9 +130,7 @@ def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
     operators: Any = torch.ops.mkldnn
     operators._is_mkldnn_fp16_supported = lambda: False
     device = Device(torch.device("cpu"), torch.cpu, "gloo")
-    training = Training.model_validate({"steps": 1, "deepspeed": {"fp16": {"enabled": True}}}).with_deepspeed_overrides(
-        2
-    )
+    training = Training.model_validate({"steps": 1, "deepspeed": {"fp16": {"enabled": True}}}).resolve(2)
     chosen = choose_precision(training, device)
     return chosen.name, build_deepspeed_config(training, chosen.dtype, device)["fp16"]["enabled"], chosen.warnings
 

@@ -94,7 +94,7 @@ def test_memory_estimate_matches_the_profile(recorded: tuple[Job, Attempt], monk
     for event in read_trace_events(attempt):
         current_bytes += event["args"]["Bytes"] if event["name"] == "[memory]" else 0
         peak_bytes = max(peak_bytes, current_bytes)
-    needed = estimate_memory(running.training.with_deepspeed_overrides(2), 2, cpu=True)
+    needed = estimate_memory(running.training.resolve(2), 2, cpu=True)
     assert needed.device == pytest.approx(int(state_bytes) + peak_bytes, rel=0.25), (
         needed,
         int(state_bytes),

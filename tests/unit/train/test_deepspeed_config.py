@@ -26,7 +26,7 @@ def parse(config: dict[str, Any], **fields: Any) -> Training:
 def resolve(config: dict[str, Any], **fields: Any) -> Training:
     training = parse(config, **fields)
     assert find_deepspeed_error(training, RANKS) is None
-    return training.with_deepspeed_overrides(RANKS)
+    return training.resolve(RANKS)
 
 
 @pytest.mark.parametrize("config", [AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK, SHORT_NAMES, AUTO_SIZES])

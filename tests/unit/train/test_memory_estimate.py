@@ -20,7 +20,7 @@ from ciuic_api.training.spec import Training
 
 def training(**fields: Any) -> Training:
     lite = {"steps": 1, "model": {"preset": "DeepSeek-V2-Lite"}, "sequenceLength": 4096}
-    return Training.model_validate(lite | fields).with_deepspeed_overrides(2)
+    return Training.model_validate(lite | fields).resolve(2)
 
 
 def make_budget(device: int, host: int = 1000) -> MemoryBudget:

@@ -59,7 +59,7 @@ def find_spec_problem(job: Job) -> tuple[Reason, str] | None:
     if (missing_store := find_missing_store_error(job.spec)) is not None:
         return Reason.INVALID_SPEC, missing_store
     if job.spec.training is not None:
-        training = job.spec.training.with_deepspeed_overrides(job.spec.world_size)
+        training = job.spec.training.resolve(job.spec.world_size)
         if (too_large := memory_estimate.find_model_size_error(training, job.spec.min_world_size)) is not None:
             return Reason.INVALID_SPEC, too_large
     return None
