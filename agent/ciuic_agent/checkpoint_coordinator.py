@@ -241,11 +241,13 @@ class CheckpointCoordinator:
         assert directive is not None
         self._ranks_started_at = time.monotonic()
         self.scanner.has_started_ranks = True
+        attempt_dir = pod.launcher.get_attempt_dir(pod.local.attempt)
         if self._script is not None:
-            attempt_dir = pod.launcher.get_attempt_dir(pod.local.attempt)
             restored = self._script.describe_use().newest
             pod.launcher.has_resume_args = restored is not None and restored.has_resume_args
             pod.launcher.checkpoint_environ = self._script.handle_ranks_starting(attempt_dir)
+        if self._script is not None or pod.config.training is not None:
+            attempt_dir.mkdir(parents=True, exist_ok=True)
             self.requests.begin_attempt(attempt_dir)
             self.requests.apply_directive(directive)
         # An earlier start would take the connections that the restore needs.

@@ -869,8 +869,8 @@ class Reason(enum.StrEnum):
             "训练继续，但此时若丢失 Pod，将丢失上次上传检查点之后的全部进度。",
         ),
         remedy=Text(
-            "Raise training.snapshots.everySteps, or check the network between the pods.",
-            "请调大 training.snapshots.everySteps，或检查 Pod 之间的网络。",
+            "Set a longer interval in training.snapshots.everySteps, or check the network between the pods.",
+            "请在 training.snapshots.everySteps 中设置更长的间隔，或检查 Pod 之间的网络。",
         ),
         command=_ALL_LOGS,
         alert=Alerting.UNTIL_RESOLVED,
@@ -1179,14 +1179,14 @@ class Reason(enum.StrEnum):
     SNAPSHOT_MEMORY_LOW = Entry(
         "SnapshotMemoryLow",
         Severity.WARNING,
-        Text("The pods have too little memory for three snapshots.", "Pod 的内存不足以保存三份快照。"),
+        Text("Snapshots fit neither in memory nor on disk.", "内存和磁盘都不足以保存快照。"),
         effect=Text(
-            "The job keeps two, keeps them on disk, or pauses to write each checkpoint to the store.",
-            "任务只保留两份快照、将快照保存在磁盘上，或暂停训练以将检查点直接写入存储。",
+            "The job pauses to write each checkpoint to the store.",
+            "任务会暂停训练以将检查点直接写入存储。",
         ),
         remedy=Text(
-            "If snapshots are too slow or often skipped, raise the limit that the warning names.",
-            "如果快照太慢或经常被跳过，请提高警告中指出的限制。",
+            "If the pauses are too long, raise a limit that the warning names.",
+            "如果暂停时间过长，请提高警告中指出的限制。",
         ),
         alert=Alerting.ONCE,
     )

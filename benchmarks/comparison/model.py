@@ -9,7 +9,7 @@ import statistics
 from dataclasses import dataclass
 
 from benchmarks.comparison.results import Rates
-from ciuic.hook.saves.save_requests import OWN_SAVE_GAP, WARMUP_SAVES, choose_interval_seconds
+from ciuic.hook.saves.schedule import OWN_SAVE_GAP, WARMUP_SAVES, choose_interval_seconds
 from ciuic_api.spec.checkpoint import AutomaticSaves
 from ciuic_operator.planner.checkpoints.requests import GPU_SECONDS_PER_FAILURE
 

@@ -47,7 +47,7 @@ def measure_available_memory(device: Device, env: RankEnv, training: Training) -
     torch.distributed.all_reduce(minimum_bytes, op=torch.distributed.ReduceOp.MIN)
     on_host, safe, on_device, on_disk = minimum_bytes.tolist()
     snapshots = None
-    if env.checkpoint_every_steps or env.memory_every_steps:
+    if env.saves_state:
         volume_bytes = env.memory_tier_bytes // env.local_world_size if env.memory_tier_bytes else None
         snapshots = SnapshotSpace(
             has_peer=env.memory_peers > 0, volume_bytes=volume_bytes, disk_bytes=on_disk, margin_bytes=on_host - safe

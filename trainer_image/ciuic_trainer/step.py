@@ -17,6 +17,7 @@ import torch.distributed
 from ciuic.ipc.progress import ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import Training
+from ciuic_trainer.checkpoints.schedule import SaveVote
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.data.packing import Packer, StepLayout
 from ciuic_trainer.data.sampler import SampleOrder
@@ -41,6 +42,8 @@ class StepResult:
     verdict: StepHealth
     stop: bool
     """Whether any rank has received a stop request."""
+    saves: SaveVote
+    """The saves for which all ranks have voted."""
     micro_steps: int
     """The number of micro-steps at the job's full size. A shrunk elastic job runs more, and packed records may need
     fewer."""
@@ -77,6 +80,7 @@ class Stepper:
     device: Device
     progress: ProgressWriter
     stop_requested: Callable[[], bool]
+    vote_on_saves: Callable[[], SaveVote]
 
     def run_step(self, order: SampleOrder, cursor: int, samples: int, classify: StepClassifier) -> StepResult:
         """Run one optimizer step on the `samples` samples starting at `cursor`. All ranks must call this.
@@ -91,8 +95,9 @@ class Stepper:
 
         micro_losses = self._accumulate_gradients(batches, layout, labels)
 
-        # One collective sums the loss and the stop requests, so all ranks stop after the same step.
-        sums = torch.stack((micro_losses.sum(), self._build_scalar(float(self.stop_requested()))))
+        # One collective sums the loss and the votes, so all ranks stop or save after the same step.
+        votes = (self.stop_requested(), *self.vote_on_saves())
+        sums = torch.stack((micro_losses.sum(), *map(self._build_scalar, votes)))
         torch.distributed.all_reduce(sums)
         mean = sums[0] / labels
         load = self.balance.reduce_load()
@@ -103,12 +108,13 @@ class Stepper:
         self.step_hook.step(lambda norm: classify(mean_loss, norm))
         self.balance.update(applied=self.step_hook.verdict is StepHealth.GOOD)
         # This read must follow the update: DeepSpeed gathers the next weights on a stream that does not wait for it.
-        stop = bool(sums[1])
+        _, stops, snapshots, uploads = sums.tolist()
         return StepResult(
             loss=mean_loss,
             gradient_norm=self.step_hook.norm,
             verdict=self.step_hook.verdict,
-            stop=stop,
+            stop=stops > 0,
+            saves=SaveVote(snapshots == self.env.world_size, uploads == self.env.world_size),
             micro_steps=math.ceil(samples / self.samples_per_step(1)),
             layout=layout,
             micro_losses=micro_losses,

@@ -39,13 +39,14 @@ from ciuic.protocol.units import format_bytes
 from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.memory_estimate import Estimate
-from ciuic_api.training.snapshot_layout import BUFFERS
+from ciuic_api.training.snapshot_layout import BUFFERS, estimate_shard_bytes
 from ciuic_api.training.spec import RankWeightsMode, Training
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
 from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.checkpoints.async_writer import verify_restored_shard
 from ciuic_trainer.checkpoints.manager import CheckpointManager, require_consistent_ranks, update_best_checkpoint
+from ciuic_trainer.checkpoints.schedule import SaveVote
 from ciuic_trainer.checkpoints.snapshot import compute_state_digests
 from ciuic_trainer.checkpoints.state import TrainState, read_run_metadata
 from ciuic_trainer.data.batch_split import compute_rank_batch_sizes
@@ -129,7 +130,7 @@ class Trainer:
         restored = read_run_metadata(env, env.restore) if env.restore else None
         training = self._setup_pretrained(training, restored)
         training = self._open_data(training)
-        if error := training.find_checkpoint_error(uploads=env.checkpoint_every_steps > 0):
+        if error := training.find_checkpoint_error(uploads=env.stores_checkpoints):
             raise ConfigurationError(error)
         self._setup_memory(training)
         self.export = CompletionExport(self.training, self.pretrained, self.data, env)
@@ -138,9 +139,9 @@ class Trainer:
         self._setup_data()
         self._setup_model()
         self._verify_frozen_weights(restored)
+        self._setup_checkpoints()
         self._setup_stepper()
         self._setup_monitoring()
-        self._setup_checkpoints()
 
     def restore(self) -> None:
         """Load the attempt's checkpoint, if it has one, and position the data cursor. Raises RestoreError."""
@@ -174,7 +175,7 @@ class Trainer:
             if self._is_evaluation_due(final=complete):
                 self.evaluate()
             self.profiler.after_step(self.state.step, final=complete)
-            self._save_if_due(final=complete, stopping=result.stop)
+            self._save_if_due(result.saves, final=complete, stopping=result.stop)
         self._finish()
         return True
 
@@ -408,6 +409,7 @@ class Trainer:
             device=self.device,
             progress=self.progress,
             stop_requested=self.stop_requested,
+            vote_on_saves=self.checkpoints.vote,
         )
 
     def _setup_monitoring(self) -> None:
@@ -444,6 +446,7 @@ class Trainer:
             self.sender,
             self.log,
             self.snapshot_buffers,
+            estimate_shard_bytes(self.trainable_count, self.env.world_size),
         )
 
     # --- Loop ---
@@ -474,12 +477,12 @@ class Trainer:
     def _crosses_interval(self, every_epochs: float) -> bool:
         return self.epoch.crosses_interval(every_epochs, self.state.trained_samples, self.last_batch_size)
 
-    def _save_if_due(self, *, final: bool, stopping: bool) -> None:
+    def _save_if_due(self, agreed: SaveVote, *, final: bool, stopping: bool) -> None:
         every_epochs = self.training.checkpoint_every_epochs
-        scheduled = bool(every_epochs and self._crosses_interval(every_epochs))
+        scheduled = agreed.upload or bool(every_epochs and self._crosses_interval(every_epochs))
         scheduled = scheduled or self.checkpoints.can_upload_postponed()
         upload = scheduled or self.checkpoints.is_new_best(self.state)
-        if not upload and not self.checkpoints.is_due(self.state.step, final=final):
+        if not (upload or agreed.snapshot or self.checkpoints.is_due(self.state.step, final=final)):
             return
         with progress.phase(Phase.CHECKPOINT):
             # The final checkpoint never waits for another one, and could replace a best one that is not uploaded yet.
@@ -490,7 +493,7 @@ class Trainer:
 
     def _stop_early(self) -> None:
         """Handle a stop request. The checkpoint comes first, because the grace period is short."""
-        self._save_if_due(final=True, stopping=True)
+        self._save_if_due(SaveVote(), final=True, stopping=True)
         self.profiler.after_step(self.state.step, final=True)
         self.log.record("end", step=self.state.step, reason="stopped")
         self.log.info(f"stopped on request after step {self.state.step}")

@@ -17,6 +17,8 @@ BUFFERS = 3
 MIN_BUFFERS = 2
 REPLICA_BUFFERS = 2
 """One replica of a peer's snapshot is complete while the other is being written."""
+MAX_SAVE_INTERVAL_SECONDS = 1800.0
+"""Unless the user sets an interval, the trainer stores a checkpoint after this much training, whatever it costs."""
 STATE_BYTES = 12
 """The optimizer state per trained parameter in bytes: an fp32 master weight and two moments."""
 SHARD_OVERHEAD_BYTES = 2 * 1024**2
@@ -75,41 +77,19 @@ def choose_snapshot_layout(shard_bytes: int, free_bytes: int | None, space: Snap
 
 
 def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: SnapshotSpace) -> str | None:
-    """Explain why snapshots get less than three buffers in memory and what to do, or return None if they get all
-    three."""
-    layout = choose_snapshot_layout(shard_bytes, free_bytes, space)
-    if layout.buffers == BUFFERS and not layout.is_on_disk:
+    """Explain why there is no room for snapshots and what to do, or return None if there is room."""
+    if choose_snapshot_layout(shard_bytes, free_bytes, space).buffers:
         return None
-    wanted_bytes = count_buffers(BUFFERS if layout.buffers else MIN_BUFFERS, has_peer=space.has_peer) * shard_bytes
-    causes = []
+    wanted_bytes = count_buffers(MIN_BUFFERS, has_peer=space.has_peer) * shard_bytes
     remedies = []
     if free_bytes is not None and free_bytes < wanted_bytes:
-        causes.append(f"training leaves {format_bytes(free_bytes)} of host memory")
-        remedies.append("give the pods more memory")
+        remedies.append(f"add host memory, of which training leaves {format_bytes(free_bytes)} per rank")
     if space.volume_bytes is not None and space.volume_bytes < wanted_bytes:
-        causes.append(f"shared memory or training.snapshots.sizeLimit allows {format_bytes(space.volume_bytes)}")
         remedies.append("raise training.snapshots.sizeLimit (in a local run, enlarge /dev/shm)")
-    if not layout.buffers:
-        causes.append(
-            "the pod's ephemeral-storage limit or its disk, of which a fifth must stay free,"
-            f" allows {format_bytes(space.disk_bytes or 0)}"
-        )
-        remedies.append("give them a larger disk with spec.cache")
-    if space.has_peer:
-        remedies.append("set training.snapshots.peers to 0")
-    cause = f"{format_bytes(wanted_bytes)} per rank, but {', and '.join(causes)}"
-    remedy = f"{', '.join(remedies)}, or use more pods"
-    if not layout.buffers:
-        return (
-            f"Snapshots need at least {cause}. The job takes {layout}: training pauses while each checkpoint is"
-            f" uploaded, and a restart resumes from the store. To avoid this, {remedy}."
-        )
-    effects = []
-    if layout.is_on_disk:
-        effects.append("pause training for longer, so consider a higher training.snapshots.everySteps")
-    if layout.buffers < BUFFERS:
-        effects.append("can be skipped during an upload")
+    peers = " They need half as much if you set training.snapshots.peers to 0." if space.has_peer else ""
     return (
-        f"{BUFFERS} snapshot buffers need {cause}. The job uses {layout}. Snapshots {', and they '.join(effects)}."
-        f" To avoid this, {remedy}."
+        f"Snapshots need {format_bytes(wanted_bytes)} per rank and do not fit in memory. The disk, of which a fifth"
+        f" must stay free, allows {format_bytes(space.disk_bytes or 0)}. The job takes no snapshots: training pauses"
+        " while each checkpoint is uploaded, and a restart resumes from the store. Provide more disk space"
+        f" (in a cluster, with spec.cache or the ephemeral-storage limit), or {' and '.join(remedies)}.{peers}"
     )

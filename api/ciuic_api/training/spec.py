@@ -349,8 +349,9 @@ class Snapshots(Schema):
     """Settings for the memory tier, which holds snapshots (in-memory checkpoints) for fast restarts in the same
     pods."""
 
-    every_steps: Annotated[int, bounded(1, 10**9)] = 10
-    """The number of optimizer steps between in-memory snapshots. Each checkpoint also takes one."""
+    every_steps: Annotated[int | None, bounded(1, 10**9)] = None
+    """The number of optimizer steps between in-memory snapshots. Each checkpoint also takes one. By default, the
+    trainer chooses the interval from their cost, so that they take at most 2% of the time."""
     peers: Annotated[int, bounded(0, 1)] = 0
     """Set to 1 to replicate each pod's latest snapshot to a peer pod. Losing a pod then loses no more steps than a rank
     crash."""
@@ -609,8 +610,9 @@ class Training(Schema):
     cuDNN and NCCL algorithms and avoids atomic additions, which is slower. CPU training is always deterministic."""
     eval: Evaluation = Evaluation()
     snapshots: Snapshots = Snapshots()
-    checkpoint_every_steps: Annotated[int, bounded(1, 10**9)] = 100
-    """The number of optimizer steps between checkpoints in the store."""
+    checkpoint_every_steps: Annotated[int | None, bounded(1, 10**9)] = None
+    """The number of optimizer steps between checkpoints in the store. By default, the trainer chooses the interval
+    from their cost, up to 30 minutes."""
     checkpoint_every_epochs: Annotated[float | None, bounded(0.001, 10**6)] = None
     """The number of epochs between checkpoints, which may be a fraction. These are in addition to those of
     `checkpointEverySteps`."""

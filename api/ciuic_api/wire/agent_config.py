@@ -131,8 +131,9 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The share of the training time that a script's automatic saves may take. With 0, there are none."""
     runs_user_hooks: bool = False
     """Whether automatic saves may call save hooks from the user's own code."""
-    checkpoint_every_steps: int = 0
-    memory_every_steps: int = 0
+    checkpoint_every_steps: int | None = 0
+    memory_every_steps: int | None = 0
+    """For both intervals, None lets the built-in trainer choose, and 0 turns the saves off."""
     memory_tier_bytes: int = 0
     memory_peers: int = 0
     """The number of peer pods that hold a replica of this pod's snapshots: 0 or 1."""

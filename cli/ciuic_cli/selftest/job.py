@@ -75,6 +75,7 @@ def build_test_job(metadata: Json, spec: Json) -> Json:
             "eval": {"everySteps": 0},
             "learningRate": {"peak": 0.002},
             "snapshots": {"everySteps": snapshot_steps},
+            "checkpointEverySteps": 100,
         },
         "alerts": [],  # Its failures are deliberate.
         "watchdog": {

@@ -58,10 +58,10 @@ class RankEnv:
     """The ranges of training samples to skip, in addition to those recorded in the checkpoint."""
     rolls_back: bool = True
     """If false, the built-in trainer keeps skipping bad steps for as long as its state is finite."""
-    checkpoint_every_steps: int = 0
-    """The number of steps between checkpoints that are uploaded to the store. 0 disables them."""
-    memory_every_steps: int = 0
-    """The number of steps between snapshots that stay in memory. With 0, snapshots are only taken for upload."""
+    checkpoint_every_steps: int | None = 0
+    """The number of steps between checkpoints in the store. With None, the trainer chooses. 0 disables them."""
+    memory_every_steps: int | None = 0
+    """The same for snapshots that stay in memory. With 0, snapshots are only taken for upload."""
     accelerator: str = "cpu"
     """Identifies the accelerator type, which determines the torch device and the communication backend."""
     compatibility_key: str = ""
@@ -88,6 +88,14 @@ class RankEnv:
     def attempt_dir(self) -> Path:
         """The pod's directory for the files of this attempt."""
         return self.progress_file.parent
+
+    @property
+    def stores_checkpoints(self) -> bool:
+        return self.checkpoint_every_steps != 0
+
+    @property
+    def saves_state(self) -> bool:
+        return self.stores_checkpoints or self.memory_every_steps != 0
 
     @property
     def min_world_size(self) -> int:

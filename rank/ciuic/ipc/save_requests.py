@@ -26,7 +26,8 @@ reuse."""
 class Orders:
     """The saves that the agent wants from the pod's ranks.
 
-    There are no orders if the job has no checkpoint directory.
+    A script without a checkpoint directory gets none. The built-in trainer reads only the request and the failure
+    interval.
     """
 
     request_id: str = ""

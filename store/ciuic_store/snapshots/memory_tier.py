@@ -125,6 +125,10 @@ class Buffer:
     def read_header(self) -> SnapshotHeader | None:
         return _read_header(self._descriptor)
 
+    def map_payload(self, size_bytes: int) -> memoryview:
+        mapping = mmap.mmap(self._descriptor, HEADER_BYTES + size_bytes, access=mmap.ACCESS_READ)
+        return memoryview(mapping)[HEADER_BYTES:]
+
     def close(self) -> None:
         if self._descriptor >= 0:
             fcntl.flock(self._descriptor, fcntl.LOCK_UN)  # An open mapping would keep the lock after close().
@@ -158,16 +162,6 @@ class Reservation(Buffer):
     def record_progress(self, checkpoint: CheckpointId, size_bytes: int, written_bytes: int, crc32: int) -> None:
         record = _PROGRESS.pack(checkpoint.step, checkpoint.attempt, size_bytes, written_bytes, crc32)
         os.pwrite(self._descriptor, record, _PROGRESS_OFFSET)
-
-    def stat(self) -> os.stat_result:
-        return os.fstat(self._descriptor)
-
-    def map_buffer(self) -> mmap.mmap:
-        """Map the whole buffer into memory.
-
-        The mapping may be reused, but only written while the buffer is reserved.
-        """
-        return mmap.mmap(self._descriptor, 0)
 
     def write(self, chunk: memoryview, offset_bytes: int) -> None:
         """Write part of the payload with `pwrite`, which avoids page faults and a SIGBUS on a full volume."""
@@ -206,8 +200,7 @@ class PinnedBuffer(Buffer):
     def payload(self) -> memoryview:
         """Return a read-only view of the snapshot. It is only valid while the buffer is pinned."""
         assert self.header is not None
-        mapping = mmap.mmap(self._descriptor, HEADER_BYTES + self.header.size_bytes, access=mmap.ACCESS_READ)
-        return memoryview(mapping)[HEADER_BYTES:]
+        return self.map_payload(self.header.size_bytes)
 
     def record_verdict(self, attempt: int, *, is_intact: bool) -> None:
         """Record the result of the verification for an attempt. A corrupt snapshot also loses its commit marker."""

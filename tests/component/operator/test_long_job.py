@@ -68,6 +68,7 @@ async def test_long_phases_are_not_detected_as_hangs(
             "data": {"path": str(tmp_path / "tokens")},
             "eval": {"everySteps": every, "batches": 1},
             "checkpointEverySteps": every // 2,
+            "snapshots": {"everySteps": 10},
         }
         store = {"endpoint": s3.endpoint, "region": "us-east-1", "pathStyle": True}
         checkpoint = {"path": f"s3://{s3.bucket}/soak", "secretName": "s3", "s3": store}

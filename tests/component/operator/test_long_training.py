@@ -57,6 +57,7 @@ class Run:
                 "accumulation": {"steps": 1},
                 "eval": {"everySteps": STEPS},
                 "checkpointEverySteps": 50,
+                "snapshots": {"everySteps": 10},
             },
             "checkpoint": {
                 "path": f"s3://{self.s3.bucket}/run",

@@ -5,7 +5,6 @@ import hashlib
 import os
 import signal
 import threading
-import zlib
 from collections.abc import Callable
 from dataclasses import replace
 from multiprocessing.context import ForkServerContext
@@ -25,7 +24,8 @@ from tests.support.processes.agents import start_directive
 from tests.support.processes.ranks import STALL_TIMEOUT_SECONDS, call, single_rank_env
 from tests.support.shards import open_verified
 
-ELEMENTS = 1 << 22
+ELEMENTS = 5 << 20
+"""The tensor is copied in two chunks."""
 
 
 class Rank:
@@ -69,7 +69,7 @@ def before_each_checksum(callback: Callable[[], object]) -> None:
             callback()
         return original(data, *start)
 
-    zlib.crc32 = vars(checksum)["crc32"] = crc32  # The trainer uses the first, and the agent the second.
+    vars(checksum)["crc32"] = crc32
 
 
 def train_during_commit(directory: Path) -> None:
@@ -94,28 +94,6 @@ def test_training_continues_during_the_checksum(context: ForkServerContext, tmp_
         pinned, payload = open_verified(tier(tmp_path), CheckpointId(step, 1))
         with pinned:
             assert set(memoryview(parse_shard(payload).data("weights")).cast("f")) == {float(step)}
-
-
-def train_while_buffers_are_mapped(directory: Path) -> None:
-    from ciuic_trainer.checkpoints.async_writer import MappedBuffers
-
-    trained = threading.Event()
-    MappedBuffers._populate = lambda *_: trained.wait(STALL_TIMEOUT_SECONDS)  # type: ignore[method-assign, assignment]
-    rank = Rank(directory)
-    rank.step(1, final=True)
-    assert not rank.writer._mapped._areas, "training has waited for the mappings"
-    trained.set()
-    rank.writer._mapped.join()
-    assert len(rank.writer._mapped._areas) == 3
-    rank.step(2, final=True)
-
-
-def test_snapshots_do_not_wait_for_the_mapping_of_their_buffers(context: ForkServerContext, tmp_path: Path) -> None:
-    call(context, train_while_buffers_are_mapped, tmp_path)
-    for step in (1, 2):
-        pinned, payload = open_verified(tier(tmp_path), CheckpointId(step, 1))
-        with pinned:
-            assert set(parse_shard(payload).data("weights").cast("f")) == {float(step)}
 
 
 def restart_and_count_checksums(directory: Path) -> int:

@@ -30,8 +30,6 @@ def test_snapshots_move_to_the_disk_and_resume_exactly(context: ForkServerContex
         tier = running.tier(0)
         first = running.start(1, memory_limit_bytes=needed.device + 2 * needed.shard)
         assert first.wait() == (0,), first.outputs()
-        (warning,) = first.records("warning")
-        assert warning["reason"] == "SnapshotMemoryLow" and "uses 2 snapshot buffers in memory" in warning["message"]
         assert len(tier.list_buffer_files()) == 2 and not tier.is_on_disk()
 
         start = partial(
@@ -42,7 +40,7 @@ def test_snapshots_move_to_the_disk_and_resume_exactly(context: ForkServerContex
         )
         later = start(3, patch=partial(with_free_disk, 2**30))
         assert later.wait() == (0,), later.outputs()
-        assert "uses 3 snapshot buffers on disk" in later.records("warning")[0]["message"]
+        assert "3 snapshot buffers on disk" in later.output(0) and not later.records("warning")
         assert [path.resolve().parent.name for path in tier.list_buffer_files()] == ["disk"] * 3
         assert later.losses() == {step: first.losses()[step] for step in (3, 4)}
         open_verified(tier, CheckpointId(4, 3))[0].close()

@@ -1,4 +1,4 @@
-"""Tests the final checkpoint at the end of training and after a stop request."""
+"""Tests the final checkpoint at the end of training and after a stop request, and the agreement on saves."""
 
 import fcntl
 import os
@@ -15,6 +15,7 @@ import pytest
 from ciuic.ipc.progress import ProgressReader
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE
+from ciuic_trainer.checkpoints.schedule import SaveSchedule, SaveVote
 from tests.support.processes.ranks import Job, job
 from tests.support.workloads.injections import inject_at_steps
 
@@ -57,6 +58,24 @@ def test_final_checkpoint_waits_for_a_buffer_beyond_the_grace_period(
         for rank in (0, 1):
             newest = running.list_snapshots(rank)[0]
             assert (newest.checkpoint, newest.persist) == (CheckpointId(STEPS, 1), True)
+
+
+def vote_with_a_late_rank() -> None:
+    """Let rank 0 always want both saves, and rank 1 a snapshot at step 2 and an upload from step 4."""
+    votes = (SaveVote(step == 2, step >= 4) for step in range(1, STEPS))
+    is_late = os.environ["RANK"] == "1"
+    pytest.MonkeyPatch().setattr(SaveSchedule, "vote", lambda *_: next(votes) if is_late else SaveVote(True, True))
+    pytest.MonkeyPatch().setattr("ciuic_trainer.checkpoints.async_writer.BackgroundTask.start", lambda _, work: work())
+
+
+def test_save_needs_all_votes_and_no_pending_upload(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+    training = {"steps": 6, "accumulation": {"steps": 1}, "data": {"path": str(data)}, "eval": {"everySteps": 0}}
+    with job(context, tmp_path, training, checkpoint_every=None, memory_every=None) as running:
+        attempt = running.start(1, patch=vote_with_a_late_rank)
+        assert attempt.wait() == (0, 0), attempt.outputs()
+    for rank in (0, 1):
+        saves = {record["step"]: record["persist"] for record in attempt.records("checkpoint", rank)}
+        assert saves == {2: False, 4: True, 6: True}
 
 
 @pytest.mark.suite("components")

@@ -147,8 +147,8 @@ class Job:
     directory: Path
     training: Training
     world_size: int = 2
-    checkpoint_every: int = 0
-    memory_every: int = 0
+    checkpoint_every: int | None = 0
+    memory_every: int | None = 0
     patch: Patch | None = None
     """The default patch for attempts that do not specify one."""
     started: list[Attempt] = field(default_factory=list)

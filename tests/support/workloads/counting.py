@@ -103,6 +103,7 @@ def main(*holds: int) -> int:
             if env.attempt == 1 and step in holds:
                 os.kill(os.getpid(), signal.SIGSTOP)
         is_stopping = group.is_true_on_any_rank(bool(stop_signals))
+        assert env.checkpoint_every_steps and env.memory_every_steps, "the job must set both intervals"
         persist = is_stopping or step == steps or step % env.checkpoint_every_steps == 0
         if persist or step % env.memory_every_steps == 0:
             save(env, tier, step, total, persist=persist)

@@ -165,7 +165,7 @@ def train(control: str, size_bytes: str = "65536", *, stalls: bool = True) -> No
     while True:
         until = int(Path(control).read_text()) if Path(control).exists() else 0
         if stop_signals:
-            save(step, persist=env.checkpoint_every_steps > 0)
+            save(step, persist=env.stores_checkpoints)
             print(f"stopped after step {step}", flush=True)
             sys.exit(75)
         if step >= until:
@@ -175,7 +175,7 @@ def train(control: str, size_bytes: str = "65536", *, stalls: bool = True) -> No
             continue
         step += 1
         progress.step(step, loss=3.0 / step, tokens_per_second=100.0)
-        persist = env.checkpoint_every_steps > 0 and step % env.checkpoint_every_steps == 0
+        persist = bool(env.checkpoint_every_steps and step % env.checkpoint_every_steps == 0)
         if persist or (env.memory_every_steps and step % env.memory_every_steps == 0):
             save(step, persist)
 

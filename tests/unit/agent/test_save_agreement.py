@@ -15,6 +15,7 @@ import pytest
 from ciuic.hook.saves import save_requests as protocol
 from ciuic.hook.saves.meetings import Meetings
 from ciuic.hook.saves.rank_local import rank_local_saves
+from ciuic.hook.saves.schedule import MIN_INTERVAL_SECONDS, WARMUP_SAVES, Schedule
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Answer, Orders, SaverState, StopSave
 from tools.processes.waiting import GUARD_SECONDS
 
@@ -303,9 +304,9 @@ def test_interval_follows_the_pause_and_the_failure_rate(
     monkeypatch.setattr(protocol, "_read_orders", lambda: orders)
 
     def save_automatically(directory: Path) -> Path:
-        is_measured = len(rank.saves) > (0 if is_restarted else protocol.WARMUP_SAVES)
+        is_measured = len(rank.saves) > (0 if is_restarted else WARMUP_SAVES)
         assert rank.state.cost_seconds == pytest.approx(save_seconds if is_measured else 0)
-        clock.now += save_seconds * (3 if len(rank.saves) < protocol.WARMUP_SAVES else 1)
+        clock.now += save_seconds * (3 if len(rank.saves) < WARMUP_SAVES else 1)
         return directory
 
     saver = protocol.Saver("test", lambda: None, save_automatically, lambda: 10**6)
@@ -322,14 +323,14 @@ def test_interval_follows_the_pause_and_the_failure_rate(
     if is_restarted:
         assert 3 * wanted_seconds <= rank.saves[2][1] * step_seconds <= 3 * (wanted_seconds + 2 * step_seconds)
     else:
-        assert (rank.saves[0][1] - 3) * step_seconds <= protocol.MIN_INTERVAL_SECONDS
+        assert (rank.saves[0][1] - 3) * step_seconds <= MIN_INTERVAL_SECONDS
     assert wanted_seconds <= interval_seconds <= wanted_seconds + 2 * step_seconds
 
 
 @pytest.mark.parametrize(("own_seconds", "due_seconds"), [(4500, 2800), (3600, 3600 + 1400)])
 def test_no_automatic_save_comes_shortly_before_an_own_one(own_seconds: int, due_seconds: int) -> None:
     """The interval is 2,800 s. A save that waits for the script's next one is made after all if that does not come."""
-    schedule = protocol.Schedule(0, 0, 0.02, 28, is_measured=True)
+    schedule = Schedule(0, 0, 0.02, 28, is_measured=True)
     schedule.failure_interval_seconds = 140_000
     schedule.record_own_save(own_seconds)
     assert next(seconds for seconds in range(10_000) if schedule.is_due(own_seconds + seconds)) == due_seconds

@@ -221,13 +221,14 @@ def build_pod_budget(host_gib: int, disk_gib: int = 0, **space: Any) -> MemoryBu
     ("budget", "layout", "cause"),
     [
         (build_pod_budget(2048), "3 snapshot buffers in memory", None),
-        (build_pod_budget(1536, 4096), "2 snapshot buffers in memory", "training leaves"),
-        (build_pod_budget(2048, volume_bytes=100 * GIB), "2 snapshot buffers in memory", "sizeLimit allows 100 GiB"),
-        (build_pod_budget(2048, 4096, has_peer=True), "3 snapshot buffers on disk", "peers to 0"),
-        (build_pod_budget(1024, 2048), "3 snapshot buffers on disk", "training leaves"),
-        (build_pod_budget(1024, 800), "2 snapshot buffers on disk", "training leaves"),
+        (build_pod_budget(1536, 4096), "2 snapshot buffers in memory", None),
+        (build_pod_budget(2048, volume_bytes=100 * GIB), "2 snapshot buffers in memory", None),
+        (build_pod_budget(2048, 4096, has_peer=True), "3 snapshot buffers on disk", None),
+        (build_pod_budget(1024, 2048), "3 snapshot buffers on disk", None),
+        (build_pod_budget(1024, 800), "2 snapshot buffers on disk", None),
         (build_pod_budget(1024, 400), "no snapshots", "free, allows 50 GiB"),
-        (build_pod_budget(1800, margin_bytes=22 * GIB), "2 snapshot buffers in memory", "training leaves"),
+        (build_pod_budget(2048, 400, volume_bytes=1), "no snapshots", "enlarge /dev/shm"),
+        (build_pod_budget(1800, margin_bytes=22 * GIB), "2 snapshot buffers in memory", None),
     ],
 )
 def test_snapshots_take_the_best_layout_that_fits(budget: MemoryBudget, layout: str, cause: str | None) -> None:

@@ -1,8 +1,7 @@
 """Writes each rank's snapshot to the memory tier.
 
 Training blocks only while tensors are copied to the buffer. A background thread then computes the checksum and commits
-the snapshot, and the agent uploads it. The next snapshot waits for that thread, so thread timing never changes which
-steps are saved.
+the snapshot, and the agent uploads it. The next snapshot waits for that thread.
 
 A snapshot is usable only if every rank has its shard, so the ranks vote before writing. Collectives run on the main
 thread only, which keeps their order the same on all ranks.
@@ -14,16 +13,12 @@ checkpoint.
 from __future__ import annotations
 
 import atexit
-import ctypes
 import functools
-import mmap
-import os
 import threading
 import time
-import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -31,6 +26,7 @@ import torch
 import torch.distributed
 
 from ciuic import progress
+from ciuic.hook.saves.file_pool import read_chunks
 from ciuic.ipc.messages import CheckpointWritten, RestoreFailed, Sender
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
@@ -38,7 +34,8 @@ from ciuic.protocol.records import CheckpointId, RestoreFailure
 from ciuic_store.backends.base import StoreError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.redaction import redact
-from ciuic_store.snapshots.memory_tier import BUFFERS, HEADER_BYTES, Mark, MemoryTier, Reservation, ShardCorrupt
+from ciuic_store.snapshots.checksum import compute_crc32
+from ciuic_store.snapshots.memory_tier import BUFFERS, Mark, MemoryTier, Reservation, ShardCorrupt
 from ciuic_store.snapshots.shard_format import ShardCursor, ShardIdentity, ShardLayout, build_layout
 from ciuic_trainer.checkpoints.snapshot import Snapshot
 from ciuic_trainer.checkpoints.stored import StoredRun
@@ -48,9 +45,6 @@ from ciuic_trainer.storage import RETRY_SECONDS
 FINAL_UPLOAD_SECONDS = 600.0
 """Without buffers, the upload of the last checkpoint is retried for this long after its first failure."""
 _POLL_SECONDS = 0.05
-_POPULATE_BYTES = 16 * 1024**2
-_MADV_POPULATE_WRITE = 23
-_RELAXED_CAPTURE = 2
 
 
 class BackgroundTask:
@@ -83,89 +77,6 @@ class BackgroundTask:
             work()
         except BaseException as error:  # noqa: BLE001 - raised by `join`
             self._error = error
-
-
-class MappedBuffers:
-    """Keeps a memory mapping of each snapshot buffer, because the first page faults cost as much as several copies.
-
-    A thread creates the mappings and pins them for CUDA, which takes seconds for large buffers. Training never waits
-    for it: a snapshot that comes earlier uses a temporary mapping.
-    """
-
-    def __init__(self, tier: MemoryTier, device: torch.device) -> None:
-        self._tier = tier
-        self._device = device
-        self._areas: dict[int, torch.Tensor] = {}
-        """The mappings that are ready. They are keyed by inode, because a buffer file can be recreated under the same
-        name."""
-        self._thread: threading.Thread | None = None
-        self._is_exiting = False
-        atexit.register(self._stop)  # Python aborts if a daemon thread returns from PyTorch during shutdown.
-
-    def start_mapping(self) -> None:
-        """Begin to map and pin the buffers that are new or have grown, unless that is already in progress."""
-        if self._tier.is_on_disk():  # The kernel must be free to drop these pages.
-            return
-        if self._thread is None or not self._thread.is_alive():
-            self._thread = threading.Thread(target=self._map_buffers, name="pinning", daemon=True)
-            self._thread.start()
-
-    def join(self) -> None:
-        if self._thread is not None:
-            self._thread.join()
-
-    def payload(self, reservation: Reservation) -> torch.Tensor:
-        """Return a buffer's whole payload area as a flat uint8 tensor.
-
-        The reservation must have allocated its pages.
-        """
-        file = reservation.stat()
-        area = self._areas.get(file.st_ino)
-        if area is None or area.numel() < file.st_size:
-            area = torch.frombuffer(reservation.map_buffer(), dtype=torch.uint8)
-            self.start_mapping()
-        return area[HEADER_BYTES:]
-
-    def _stop(self) -> None:
-        self._is_exiting = True
-        self.join()
-
-    def _map_buffers(self) -> None:
-        for path in self._tier.list_buffer_files():
-            with suppress(FileNotFoundError), path.open("r+b", buffering=0) as file:
-                status = os.fstat(file.fileno())
-                previous = self._areas.get(status.st_ino)
-                if status.st_size == 0 or (previous is not None and status.st_size <= previous.numel()):
-                    continue
-                area = torch.frombuffer(mmap.mmap(file.fileno(), status.st_size), dtype=torch.uint8)
-                self._populate(area)
-                if self._is_exiting:
-                    return
-                if self._device.type == "cuda":
-                    self._pin(area, previous)
-                self._areas[status.st_ino] = area
-
-    def _populate(self, area: torch.Tensor) -> None:
-        """Fault in the pages without changing them. Small calls without the GIL keep the other threads running."""
-        madvise = ctypes.CDLL(None).madvise
-        for start in range(0, area.numel(), _POPULATE_BYTES):
-            address = area.data_ptr() + start
-            size_bytes = min(_POPULATE_BYTES, area.numel() - start)
-            if self._is_exiting or madvise(ctypes.c_void_p(address), ctypes.c_size_t(size_bytes), _MADV_POPULATE_WRITE):
-                return  # Before Linux 5.14, the first copy faults the pages in.
-
-    def _pin(self, area: torch.Tensor, previous: torch.Tensor | None) -> None:
-        """Pin host memory for faster copies.
-
-        A failure only makes copies slower, and CUDA reports it only to this thread.
-        """
-        torch.cuda.set_device(self._device)  # A new thread would create a context on the first GPU.
-        with suppress(OSError, AttributeError):  # By default, this thread would invalidate the capture of a CUDA graph.
-            ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED_CAPTURE)))
-        runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
-        if previous is not None:  # A stale registration would apply to the next mapping at this address.
-            runtime.cudaHostUnregister(previous.data_ptr())
-        runtime.cudaHostRegister(area.data_ptr(), area.numel(), 0)
 
 
 def verify_restored_shard(env: RankEnv) -> None:
@@ -234,9 +145,8 @@ class SnapshotWriter:
         self._device = device
         self._sender = sender
         self._on_skipped = on_skipped
-        self._tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size, buffers)
+        self.tier = MemoryTier(env.memory_tier_dir, env.rank, env.world_size, buffers)
         self.has_buffers = buffers > 0
-        self._mapped = MappedBuffers(self._tier, device)
         self._commit_task = BackgroundTask("commit")
 
     def prepare(self, state: Snapshot) -> None:
@@ -247,10 +157,9 @@ class SnapshotWriter:
         self._prepare_buffers(self._layout(state, 0).total_bytes)
 
     def _prepare_buffers(self, payload_bytes: int) -> None:
-        if self.has_buffers and (self._env.checkpoint_every_steps or self._env.memory_every_steps):
-            self._tier.end_bypass()
-            self._tier.prepare(payload_bytes, self._env.local_world_size)
-            self._mapped.start_mapping()
+        if self.has_buffers and self._env.saves_state:
+            self.tier.end_bypass()
+            self.tier.prepare(payload_bytes, self._env.local_world_size)
 
     @contextmanager
     def read(self) -> Iterator[ShardCursor]:
@@ -265,16 +174,10 @@ class SnapshotWriter:
             yield shard
         self._prepare_buffers(shard.header.total_bytes)
 
-    def is_due(self, step: int, *, final: bool) -> bool:
-        memory_every_steps = self._env.memory_every_steps if self.has_buffers else 0
-        return any(
-            every and (final or step % every == 0) for every in (self._env.checkpoint_every_steps, memory_every_steps)
-        )
-
     def is_upload_pending(self) -> bool:
         """Return whether any rank has a snapshot that awaits upload. All ranks must call this."""
         self._commit_task.join()
-        return not self.all_ranks_agree(not self._tier.upload_pending())
+        return not self.all_ranks_agree(not self.tier.upload_pending())
 
     def wait_for_upload(self, should_wait: Callable[[], bool]) -> None:
         """Wait until no rank has a snapshot that awaits upload, or until `should_wait` is false on any rank."""
@@ -282,17 +185,15 @@ class SnapshotWriter:
             with progress.phase(Phase.CHECKPOINT):
                 time.sleep(_POLL_SECONDS)
 
-    def reserve(self, step: int, *, final: bool, stopping: bool, upload: bool = False) -> PendingSnapshot | None:
+    def reserve(self, step: int, *, final: bool, stopping: bool, persist: bool = False) -> PendingSnapshot | None:
         """Reserve a snapshot buffer on every rank, or return None on all ranks if any has no free buffer.
 
-        A `final` snapshot waits for a free buffer and is uploaded. With `stopping`, the grace period limits that wait.
-        With `upload`, the snapshot is uploaded even if the step is not a multiple of the interval.
+        A `final` snapshot waits for a free buffer. With `stopping`, the grace period limits that wait.
+        With `persist`, it is uploaded. Only a `final` one may then replace a snapshot that still awaits upload.
         An error from the background commit of the previous snapshot is raised here.
         """
         self._commit_task.join()
         started = time.monotonic()
-        interval_steps = self._env.checkpoint_every_steps
-        persist = interval_steps > 0 and (final or upload or step % interval_steps == 0)
         if persist and not final and self.is_upload_pending():
             persist = False
             self._on_skipped(
@@ -319,11 +220,13 @@ class SnapshotWriter:
         """Copy `state` to the reserved buffer and return its size in bytes. The caller may then modify the tensors."""
         shard = self._layout(state, step)
         try:
-            payload = self._fill(pending.reservation, shard, state)
+            self._fill(pending.reservation, shard, state)
         except BaseException:
             pending.reservation.close()
             raise
-        self._commit_task.start(partial(self._commit, pending, CheckpointId(step, self._env.attempt), payload))
+        self._commit_task.start(
+            partial(self._commit, pending, CheckpointId(step, self._env.attempt), shard.total_bytes)
+        )
         if pending.final:
             self._commit_task.join()
         return shard.total_bytes
@@ -354,7 +257,7 @@ class SnapshotWriter:
                 step, "NoFreeBuffer", f"the checkpoint was skipped because it has no buffer, and {problem}"
             )
             return 0
-        self._tier.write_mark(Mark.UPLOADED, checkpoint)
+        self.tier.write_mark(Mark.UPLOADED, checkpoint)
         self._sender.send(CheckpointWritten(self._env.rank, checkpoint, persist=True))
         return layout.total_bytes
 
@@ -388,35 +291,33 @@ class SnapshotWriter:
         torch.distributed.all_reduce(vote, op=torch.distributed.ReduceOp.MIN)
         return bool(vote.item())
 
-    def _fill(self, reservation: Reservation, shard: ShardLayout, state: Snapshot) -> torch.Tensor:
-        """Copy each tensor directly into the snapshot buffer, and return the payload as a flat uint8 tensor."""
+    def _fill(self, reservation: Reservation, shard: ShardLayout, state: Snapshot) -> None:
         reservation.begin(shard.total_bytes)
-        payload = self._mapped.payload(reservation)[: shard.total_bytes]
         reservation.write(memoryview(shard.header), 0)
-        start = len(shard.header)
-        is_on_disk = self._tier.is_on_disk()
+        offset_bytes = len(shard.header)
+        is_on_disk = self.tier.is_on_disk()
         for spec in shard.specs:
-            payload[start : start + spec.size_bytes].copy_(state.raw(spec))
-            start += spec.size_bytes
-            if is_on_disk:  # A slow disk is not a hang.
-                progress.heartbeat()
-        return payload
+            for chunk in read_chunks(state.raw(spec)):
+                reservation.write(chunk, offset_bytes)
+                offset_bytes += chunk.nbytes
+                if is_on_disk:  # A slow disk is not a hang.
+                    progress.heartbeat()
 
-    def _commit(self, pending: PendingSnapshot, checkpoint: CheckpointId, payload: torch.Tensor) -> None:
+    def _commit(self, pending: PendingSnapshot, checkpoint: CheckpointId, size_bytes: int) -> None:
         """Checksum and commit a snapshot on the background thread.
 
         The live tensors have changed by now, so the checksum covers the buffer. Tensor digests detect copy errors on
         restore.
         """
         with pending.reservation:
-            crc32 = zlib.crc32((ctypes.c_char * payload.numel()).from_address(payload.data_ptr()))
-            self._tier.commit(
-                pending.reservation, checkpoint, persist=pending.persist, size_bytes=payload.numel(), crc32=crc32
+            crc32 = compute_crc32(pending.reservation.map_payload(size_bytes))
+            self.tier.commit(
+                pending.reservation, checkpoint, persist=pending.persist, size_bytes=size_bytes, crc32=crc32
             )
         self._sender.send(CheckpointWritten(self._env.rank, checkpoint, pending.persist))
 
     def _reserve_on_all(self, *, persist: bool) -> Reservation | None:
-        reservation = self._tier.reserve(persist=persist)
+        reservation = self.tier.reserve(persist=persist)
         if self.all_ranks_agree(reservation is not None):
             return reservation
         if reservation is not None:

@@ -12,13 +12,16 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 import torch
 
+from ciuic.ipc.attempt_directory import read_instruction
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.ipc.save_requests import Orders
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.manifest import DamagedCheckpointError, RunMetadata
 from ciuic_store.selection import ExportError
 from ciuic_trainer.checkpoints.async_writer import SnapshotWriter
+from ciuic_trainer.checkpoints.schedule import SaveSchedule, SaveVote
 from ciuic_trainer.checkpoints.snapshot import Snapshot, get_persistent_buffers, is_state_finite
 from ciuic_trainer.checkpoints.state import TrainState, restore_snapshot, take_snapshot
 from ciuic_trainer.checkpoints.stored import StoredRun
@@ -75,6 +78,7 @@ class CheckpointManager:
         sender: Sender,
         log: Log,
         buffers: int,
+        shard_bytes: int,
     ) -> None:
         self._training = training
         self._env = env
@@ -88,6 +92,7 @@ class CheckpointManager:
         self._writer = SnapshotWriter(env, device.torch, sender, self._report_skipped, buffers)
         if env.restore is None:
             self._writer.prepare(take_snapshot(engine, TrainState(), device, run))
+        self._schedule = SaveSchedule(env, shard_bytes, time.monotonic(), has_buffers=self._writer.has_buffers)
 
     def restore(self, checkpoint: CheckpointId) -> tuple[TrainState, bool]:
         """Load the attempt's checkpoint and return the loop state and whether the RNG state was restored.
@@ -103,12 +108,21 @@ class CheckpointManager:
         self._log.record("restore", checkpoint=str(checkpoint), milliseconds=_elapsed_milliseconds(started))
         return train, has_generators
 
+    def vote(self) -> SaveVote:
+        """Return the saves that this rank wants after the current step. This waits for no device and no other rank."""
+        vote = self._schedule.vote(time.monotonic(), read_instruction(self._env.attempt_dir, Orders) or Orders())
+        return vote._replace(upload=vote.upload and not self._writer.tier.upload_pending())
+
     def is_due(self, step: int, *, final: bool) -> bool:
-        return self._writer.is_due(step, final=final)
+        """Return whether the step is the last one, or ends an interval that the user has set."""
+        memory_every_steps = self._env.memory_every_steps if self._writer.has_buffers else 0
+        if final:
+            return self._env.stores_checkpoints or memory_every_steps != 0
+        return _ends_interval(step, self._env.checkpoint_every_steps) or _ends_interval(step, memory_every_steps)
 
     def is_new_best(self, train: TrainState) -> bool:
         """Return whether this step must be uploaded because its evaluation is the best so far."""
-        return self._env.checkpoint_every_steps > 0 and self._training.saves_best() and has_best_loss(train)
+        return self._env.stores_checkpoints and self._training.saves_best() and has_best_loss(train)
 
     def can_upload_postponed(self) -> bool:
         """Return whether a scheduled upload had to give way to another one, which has finished by now."""
@@ -145,34 +159,36 @@ class CheckpointManager:
         if not self._writer.has_buffers:
             self._upload(train, started, final=final)
             return
-        interval_steps = self._env.checkpoint_every_steps
         may_postpone = scheduled or self._was_last_upload_unscheduled
-        scheduled = scheduled or (interval_steps > 0 and train.step % interval_steps == 0)
-        upload = scheduled or self.is_new_best(train)
-        pending = self._writer.reserve(train.step, final=final, stopping=stopping, upload=upload)
+        scheduled = scheduled or _ends_interval(train.step, self._env.checkpoint_every_steps)
+        persist = self._env.stores_checkpoints and (final or scheduled or self.is_new_best(train))
+        pending = self._writer.reserve(train.step, final=final, stopping=stopping, persist=persist)
         if pending is not None and pending.persist:
             self._was_last_upload_unscheduled = not scheduled
             self._is_upload_postponed = False
-        elif scheduled and may_postpone:
-            self._is_upload_postponed = True  # Saving the best checkpoint must not lengthen the interval.
+        elif scheduled and may_postpone:  # Saving the best checkpoint must not lengthen the interval.
+            self._is_upload_postponed = pending is not None or self._writer.is_upload_pending()
         if pending is None:
+            self._schedule.record_save(started, time.monotonic(), is_upload=scheduled, was_skipped=True)
             return
         if pending.persist:
             update_best_checkpoint(train, CheckpointId(train.step, self._env.attempt))
         state = take_snapshot(self._engine, train, self._device, self._run)
         size_bytes = self._writer.write(pending, train.step, state)
-        self._log_saved(train.step, state, size_bytes, started, persist=pending.persist)
+        self._record_saved(train.step, state, size_bytes, started, persist=pending.persist)
 
     def _upload(self, train: TrainState, started: float, *, final: bool) -> None:
         previous_best = train.best_checkpoint, train.best_checkpoint_loss
         update_best_checkpoint(train, CheckpointId(train.step, self._env.attempt))
         state = take_snapshot(self._engine, train, self._device, self._run)
         if size_bytes := self._writer.upload(train.step, state, final=final):
-            self._log_saved(train.step, state, size_bytes, started, persist=True)
+            self._record_saved(train.step, state, size_bytes, started, persist=True)
         else:
             train.best_checkpoint, train.best_checkpoint_loss = previous_best
+            self._schedule.record_save(started, time.monotonic(), is_upload=True, was_skipped=True)
 
-    def _log_saved(self, step: int, state: Snapshot, size_bytes: int, started: float, *, persist: bool) -> None:
+    def _record_saved(self, step: int, state: Snapshot, size_bytes: int, started: float, *, persist: bool) -> None:
+        self._schedule.record_save(started, time.monotonic(), is_upload=persist, was_skipped=False)
         self._log.record(
             "checkpoint",
             step=step,
@@ -198,6 +214,10 @@ def update_best_checkpoint(train: TrainState, checkpoint: CheckpointId) -> None:
     if has_best_loss(train):
         train.best_checkpoint = checkpoint
         train.best_checkpoint_loss = train.eval_loss
+
+
+def _ends_interval(step: int, every_steps: int | None) -> bool:
+    return bool(every_steps and step % every_steps == 0)
 
 
 def _elapsed_milliseconds(started: float) -> float:

@@ -312,14 +312,15 @@ def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
         # Stored checkpoints are signed with the namespace's key, so this formula must never change.
         path_key = _sign(world.path_secret, f"paths/{job.namespace}")[:32]
         directive = replace(directive, path_key=path_key, directory=job.status.discovered_directory or "")
-    if job.makes_automatic_saves:
+    if job.makes_automatic_saves or job.capabilities.has_managed_loop:
         directive = replace(directive, failure_interval_seconds=estimate_failure_interval_seconds(world))
 
     snapshot = select_snapshot_to_flush(world)
     request = get_pending_request(status)
     if request is not None:
         snapshot = snapshot or request.snapshot
-        if request.step is None:  # The ranks have not answered yet.
+        # A script answers with a step. The built-in trainer only saves, once for each request.
+        if request.step is None or job.capabilities.has_managed_loop:
             directive = replace(directive, save_request=request.id)
     return replace(
         directive,

@@ -25,6 +25,7 @@ from ciuic_api.status.job import (
 )
 from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import COMMAND_MAX, RestartPreview, ResumeOutcome
+from ciuic_api.training.snapshot_layout import MAX_SAVE_INTERVAL_SECONDS
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineage
 from ciuic_api.wire.messages import Metrics, Report, Tier
 from ciuic_operator.diagnosis.faults import INFERRED_REASONS
@@ -219,7 +220,10 @@ def _check_slow_uploads(world: World, status: JobStatus, *, was_slow: bool) -> N
         steps_per_second = leader.metrics.steps_per_second or 0.0
     is_still_slow = was_slow and steps_behind >= STALE_SECONDS * steps_per_second
     tolerated_intervals = 1 if is_still_slow else 2
-    if training is None or steps_behind < tolerated_intervals * training.checkpoint_every_steps:
+    interval_steps = training.checkpoint_every_steps if training else None
+    if interval_steps is None and (steps_per_second or was_slow):
+        interval_steps = 1 + int(MAX_SAVE_INTERVAL_SECONDS * steps_per_second)
+    if interval_steps is None or steps_behind < tolerated_intervals * interval_steps:
         return None
     waiting = max(upload.waiting_seconds for upload in uploads)
     if waiting > STALE_SECONDS or is_still_slow:

@@ -128,7 +128,7 @@ def _check_replication(world: World, status: JobStatus) -> Notice | None:
     )
     remedy = "The pod's log shows the cause."
     if not world.job.capabilities.has_checkpoint_directory:
-        remedy += " If snapshots are overwritten, raise training.snapshots.everySteps."
+        remedy += " If snapshots are overwritten, set a longer interval in training.snapshots.everySteps."
     return Notice(cause, min(slots), remedy=remedy)
 
 

@@ -188,7 +188,7 @@ class PooledWriter:
         for key, (offset, _) in skeleton.gaps.items():
             storage = storages[key]
             file.seek(offset)
-            _write_bytes(torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage), file)
+            file.writelines(read_chunks(torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)))
         file.seek(end)
 
     @passing_errors()
@@ -212,7 +212,7 @@ class PooledWriter:
             for _, tensor in ordered:
                 if tensor.numel():
                     flat = tensor.detach().as_strided([tensor.numel()], [1])
-                    _write_bytes(flat.view(sys.modules["torch"].uint8), file)
+                    file.writelines(read_chunks(flat.view(sys.modules["torch"].uint8)))
         return True
 
 
@@ -223,10 +223,15 @@ def _is_plain(tensor: Any) -> bool:
     return str(tensor.dtype) in _SAFETENSORS_TYPES and tensor.device.type != "meta" and bool(tensor.is_contiguous())
 
 
-def _write_bytes(data: Any, file: PooledFile) -> None:
-    """Write a flat tensor of bytes. Like `Tensor.cpu`, this follows the work on the current stream."""
+def read_chunks(data: Any) -> Iterator[memoryview]:
+    """Yield a flat tensor of bytes in host memory. Each chunk is valid until the next one is requested.
+
+    Like `Tensor.cpu`, this follows the work on the current stream.
+    """
     if not data.is_cuda:
-        _write_host_bytes(data.cpu(), file)
+        for chunk in data.split(CHUNK_BYTES):
+            on_host = chunk.cpu()  # The view does not keep this copy alive.
+            yield _view_bytes(on_host)
         return
     torch: Any = sys.modules["torch"]
     stream = torch.cuda.current_stream(data.device)
@@ -235,15 +240,15 @@ def _write_bytes(data: Any, file: PooledFile) -> None:
     for number, chunk in enumerate(data.split(CHUNK_BYTES)):
         current = buffers[number % 2, : len(chunk)].copy_(chunk, non_blocking=True)
         if previous is not None:
-            _write_host_bytes(previous, file)
+            yield _view_bytes(previous)
         stream.synchronize()
         previous = current
-    _write_host_bytes(previous, file)
+    yield _view_bytes(previous)
 
 
-def _write_host_bytes(data: Any, file: PooledFile) -> None:
+def _view_bytes(data: Any) -> memoryview:
     # `Tensor.numpy` would forbid resizing the storage for good, which FSDP and offloading do.
-    file.write((ctypes.c_char * len(data)).from_address(data.data_ptr()))
+    return memoryview((ctypes.c_char * len(data)).from_address(data.data_ptr()))
 
 
 _log_once = functools.cache(log)

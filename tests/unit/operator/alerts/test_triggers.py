@@ -320,13 +320,19 @@ def test_blocked_restore_is_not_reported_as_upload_failure() -> None:
     )
 
 
-def test_uploads_slower_than_checkpoint_interval_raise_alert() -> None:
+EVERY_100_STEPS = {"steps": 1000, "checkpointEverySteps": 100}
+
+
+@pytest.mark.parametrize(("training", "steps_per_second"), [(EVERY_100_STEPS, None), ({"steps": 1000}, 99.5 / 1800)])
+def test_uploads_slower_than_checkpoint_interval_raise_alert(training: object, steps_per_second: float | None) -> None:
     """Checkpoints are due at steps 100 and 200, and neither has been uploaded by step 200."""
 
     def at(step: int, waiting_seconds: float) -> list[tuple[str, bool]]:
         before = status(highest_step=step, step=step)
-        slow = training_report(0, step=step, upload=UploadState(pending=1, waiting_seconds=waiting_seconds))
-        return get_kinds(get_alerts(make_world(before, reports={0: slow, 1: training_report(1, step=step)})))
+        upload = UploadState(pending=1, waiting_seconds=waiting_seconds)
+        metrics = Metrics(step=step, steps_per_second=steps_per_second)
+        reports = {0: training_report(0, step=step, upload=upload, metrics=metrics), 1: training_report(1, step=step)}
+        return get_kinds(get_alerts(make_world(before, reports=reports, training=training)))
 
     assert at(199, 90.0) == at(200, 30.0) == []
     assert at(200, 90.0) == [("CheckpointStale", False)]
@@ -342,6 +348,7 @@ def test_persistently_slow_uploads_are_reported_once() -> None:
         return make_world(
             before,
             reports={0: training_report(0, step=900, upload=upload, metrics=metrics), 1: training_report(1, step=900)},
+            training=EVERY_100_STEPS,
         )
 
     slow = at(status(), 500, 90.0)
@@ -368,7 +375,8 @@ def test_alert_step_excludes_rolled_back_steps() -> None:
 def test_change_from_slow_to_failing_uploads_is_reported() -> None:
     def uploads(persisted: JobStatus, **fields: Any) -> World:
         upload = UploadState(pending=1, **fields)
-        return make_world(persisted, reports={slot: training_report(slot, step=900, upload=upload) for slot in (0, 1)})
+        reports = {slot: training_report(slot, step=900, upload=upload) for slot in (0, 1)}
+        return make_world(persisted, reports=reports, training=EVERY_100_STEPS)
 
     slow = planner.plan(uploads(status(highest_step=900, step=900), waiting_seconds=100.0)).status
     before = replace(

@@ -96,7 +96,8 @@ def test_a_request_that_cannot_be_served_says_why(saves: SaveReport | None, caus
 def test_a_request_uploads_the_next_snapshot() -> None:
     run = Run({}, request="now")
     old, new, newer = (CheckpointId(step, 1) for step in (10, 20, 30))
-    assert run.reconcile(local_checkpoints=(old,)).save is None
+    directive = run.reconcile(local_checkpoints=(old,))
+    assert (directive.save, directive.save_request) == (None, "now") and directive.failure_interval_seconds > 0
     assert run.reconcile(local_checkpoints=(new, old)).save == new
     assert run.reconcile(local_checkpoints=(newer, new)).save == new
     assert run.reconcile(local_checkpoints=(newer, new), upload=UploadState(committed=new)).save is None
