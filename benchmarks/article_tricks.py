@@ -15,6 +15,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -32,7 +33,10 @@ T_QUANTILE = 4.303
 """The 97.5% quantile of Student's t distribution for three pairs of runs."""
 TIMED_STEPS = 6
 UNTIMED_STEPS = 2
-WIDE_MODEL = {"hiddenSize": 512, "intermediateSize": 2048, "moeIntermediateSize": 256}
+WIDE_MODEL: dict[str, Any] = {
+    "preset": "Tiny",
+    "config": {"hidden_size": 512, "intermediate_size": 2048, "moe_intermediate_size": 256},
+}
 """The tensors of the Tiny model are smaller than a huge page, so the huge page measurement widens it."""
 SHARD_BYTES = 64 * 2**20
 SAMPLE_BYTES = 4 * 4096
@@ -125,7 +129,7 @@ def measure_huge_pages(directory: Path) -> str:
 
 {describe_run("huge-pages")}
 
-One CPU rank trains the Tiny model, widened to a hidden size of {WIDE_MODEL["hiddenSize"]}.
+One CPU rank trains the Tiny model, widened to a hidden size of {WIDE_MODEL["config"]["hidden_size"]}.
 For "on", malloc requests huge pages, which approximates the node setting `always`.
 "Off" uses the same system call as `transparentHugePages: Disabled`; the rank keeps
 the huge pages that it inherits from the fork server. The runs alternate. Each shows the median of {TIMED_STEPS} \

@@ -69,7 +69,7 @@ def run_built_in_trainer(context: ForkServerContext, model: str, directory: Path
         "sequenceLength": LENGTH,
         "microBatchSize": MICRO_BATCH,
         "accumulation": {"steps": MICRO_STEPS},
-        "learningRate": {"peak": RATE, "warmupSteps": WARMUP_STEPS},
+        "learningRate": {"peak": RATE, "warmupSteps": WARMUP_STEPS, "minRatio": 0},
     }
     with job(context, directory / "job", fields, world_size=1) as running:
         attempt = running.start(1)
@@ -156,7 +156,7 @@ def main() -> None:
         f"{benchmark_report.describe_machine()}. Both train all weights of {MODEL_ID} once, in fp32 on one CPU thread,",
         f"for {EPOCHS} epochs of {TRAIN_RECORDS} short conversations."
         f" A step has {MICRO_STEPS} x {MICRO_BATCH} records,",
-        f"and the cosine schedule peaks at {RATE:g}. Each trainer has its own shuffle and its own defaults for AdamW.",
+        f"and the cosine schedule peaks at {RATE:g}. Each trainer has its own shuffle.",
         f"TRL {version('trl')} runs without DeepSpeed and without packing. Neither saves checkpoints.",
         "",
         "| Trainer | Steps | Evaluation loss before | Evaluation loss after | Time in steps |",

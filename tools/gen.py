@@ -90,7 +90,10 @@ def learning_rate_svg() -> str:
     def drawn(**rate: Any) -> Chart:
         fields = {"peak": 1.0, "warmupSteps": 200, **rate}
         return build_chart(
-            Training.model_validate({"steps": 1000, "model": {"numHiddenLayers": 8}, "learningRate": fields}), 200
+            Training.model_validate(
+                {"steps": 1000, "model": {"preset": "Tiny", "config": {"num_hidden_layers": 8}}, "learningRate": fields}
+            ).resolve(1),
+            200,
         )
 
     curves = {schedule.value: drawn(schedule=schedule.value).series[0] for schedule in Schedule}

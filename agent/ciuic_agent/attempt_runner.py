@@ -175,6 +175,8 @@ class AttemptRunner:
         match message:
             case messages.CheckpointWritten():
                 self._checkpoints.handle_checkpoint_written()
+            case messages.SettingsResolved():
+                self.ranks.settings = message.summary
             case messages.ProfileWritten():
                 directory = self._pod.launcher.get_attempt_dir(self._pod.local.attempt)
                 self.diagnostics.upload_profile(directory / Path(message.name).name)

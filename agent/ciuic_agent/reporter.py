@@ -107,6 +107,7 @@ class Reporter:
             metrics=metrics,
             logged_losses=ranks.list_logged_losses(metrics),
             rollback=ranks.rollback,
+            settings=ranks.settings,
             divergence=merge_divergences(record.divergence for record in read_records(attempt_dir)),
             warnings=self._list_warnings(blocked_volume),
             upload=upload,

@@ -132,9 +132,9 @@ def find_range_errors(value: Schema, path: str = "spec") -> Iterator[str]:
         extra: dict[str, Any] = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
         is_bounded = isinstance(field, int | float) and "minimum" in extra
         if isinstance(field, Schema):
-            yield from find_range_errors(field, f"{path}.{info.alias}")
+            yield from find_range_errors(field, f"{path}.{info.alias or name}")
         elif is_bounded and not extra["minimum"] <= field <= extra["maximum"]:
-            yield f"{path}.{info.alias} must be from {extra['minimum']} to {extra['maximum']}, but is {field}"
+            yield f"{path}.{info.alias or name} must be from {extra['minimum']} to {extra['maximum']}, but is {field}"
 
 
 def format_field_path(parts: Iterable[int | str]) -> str:

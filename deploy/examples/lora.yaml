@@ -23,4 +23,3 @@ spec:
     path: s3://ckpt/lora
     secretName: tiny-s3 # from tiny-secret.yaml
     s3: {endpoint: "http://10.88.0.1:7070"} # the local cluster's store
-  cache: {} # local disk for the model and the data

@@ -21,8 +21,9 @@ spec:
   training:
     steps: 100000
     model:
-      preset: DeepSeek-V2-Lite # you can override any size, for example numHiddenLayers: 12
-      scoringFunc: sigmoid # DeepSeek-V3 routing, which balances the experts with a bias
+      preset: DeepSeek-V2-Lite
+      config: # changes the preset, for example num_hidden_layers: 12
+        scoring_func: sigmoid # DeepSeek-V3 routing, which balances the experts with a bias
     data:
       path: s3://my-bucket/tokens # created by `ciuic-tokenize`, or raw data; see docs/trainer/data.md
     sequenceLength: 4096

@@ -208,6 +208,8 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """The ID of the token with which the answers in the data end."""
     export_claim: tuple[str, str] | None = None
     """The job and its verified `training.export.path`. A restart with the same values does not check the path again."""
+    defaults: dict[str, Any] = {}
+    """The defaults with which the run started. It keeps them at another size and in another version."""
 
 
 class UnknownFieldsError(msgspec.ValidationError):

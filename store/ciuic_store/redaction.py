@@ -25,6 +25,7 @@ MIN_ACCESS_KEY_ID_CHARACTERS = 16
 REPORT_TEXT_FIELDS = frozenset(
     {
         "obstacle",
+        "settings",
         "omitted_example",
         "unprotected_save",
         "directory",

@@ -27,7 +27,7 @@ training = Training.model_validate({{"steps": {STEPS}, "eval": {{"everySteps": 2
 model = transformers.AutoModelForCausalLM.from_pretrained("/models/tiny", dtype="auto").eval()
 files = LocalFiles(Path(training.data.path))
 split = TokenSplit([files], Split.HELD_OUT, training.get_sequence_length())
-samples = training.eval.batches * training.micro_batch_size * {WORLD_SIZE}
+samples = training.eval.batches * training.get_micro_batch_size() * {WORLD_SIZE}
 tokens = torch.from_numpy(read_batch(split, build_sample_order(split.sizes, training.seed, Mixture()), 0, samples))
 with torch.no_grad():
     places = compute_position_ids(tokens, files.manifest.end_token)

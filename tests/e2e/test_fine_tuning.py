@@ -59,6 +59,7 @@ def fine_tune(
         print(log)
         assert status["restarts"]["total"] == 1
         assert status["progress"]["recordsPerEpoch"] >= 95 and status["progress"]["stepsPerEpoch"] >= 24
+        assert status["progress"]["settings"].startswith("LoRA" if "lora" in example["spec"]["training"] else "Full")
         assert "continues after step " in log
         exported = tmp_path / "exported"
         deepseek("download", "-n", namespace, job.name, str(exported))

@@ -63,12 +63,12 @@ def train_with_trl(training: Training, records: list[dict[str, Any]]) -> tuple[l
     optimizer = torch.optim.AdamW(
         [parameter for parameter in model.parameters() if parameter.requires_grad],
         lr=1,
-        betas=(training.adam.beta1, training.adam.beta2),
-        weight_decay=training.weight_decay,
+        **training.adam.to_arguments(),
+        weight_decay=training.weight_decay or 0,
         fused=True,
     )
     schedule = torch.optim.lr_scheduler.LambdaLR(
-        optimizer, lambda done: training.compute_learning_rate(done + 1, training.learning_rate.warmup_steps)
+        optimizer, lambda done: training.compute_learning_rate(done + 1, training.learning_rate.warmup_steps or 0)
     )
     with tempfile.TemporaryDirectory() as directory:
         config = SFTConfig(

@@ -130,7 +130,7 @@ def read_rank_env(environ: Mapping[str, str], scratch: Path) -> RankEnv:
 
 
 def read_training(env: RankEnv, arguments: Sequence[str]) -> Training:
-    """Load `spec.training`, and apply its DeepSpeed configuration. Raises ConfigurationError."""
+    """Load and check `spec.training` as the user wrote it. Raises ConfigurationError."""
     path = Path(arguments[0]) if arguments else env.training_file
     if path is None:
         raise ConfigurationError("no configuration was given; pass the path of a JSON file that contains spec.training")
@@ -138,13 +138,13 @@ def read_training(env: RankEnv, arguments: Sequence[str]) -> Training:
         training = Training.model_validate_json(path.read_bytes())
     except (OSError, pydantic.ValidationError) as error:
         raise ConfigurationError(f"{path}: {error}") from error
-    if (training.steps is None) == (training.epochs is None):
+    if not training.has_one_length():
         raise ConfigurationError(f"{path}: {LENGTH_REQUIRED}")
     if problems := find_deepspeed_error(training, env.full_world_size):
         raise ConfigurationError(f"training.deepspeed: {problems}")
     if env.elastic_world_sizes is not None and (problem := find_partition_error(training, env.local_world_size)):
         raise ConfigurationError(problem)
-    return training.resolve(env.full_world_size)
+    return training
 
 
 def stand_by(directory: Path, modules: Sequence[str]) -> None:

@@ -22,7 +22,7 @@ import torch
 
 from ciuic.protocol.units import format_bytes
 from ciuic_api.training.deepspeed_config import ZERO, OffloadDevice
-from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS, ActivationCheckpointing
+from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS, ActivationCheckpointing, keeps_weights_gathered
 from ciuic_api.training.spec import Training
 from ciuic_trainer.engine.adapter import (
     Engine,
@@ -99,7 +99,7 @@ def _build_zero_overrides(training: Training) -> dict[str, Any]:
     for key, offload in (("offload_param", zero.offload_param), ("offload_optimizer", zero.offload_optimizer)):
         if offload.device is not OffloadDevice.NONE:  # NVMe is CPU offload into memory-mapped files.
             overrides[key] = {"device": "cpu", "pin_memory": offload.pin_memory}
-    if zero.stage < 3:
+    if keeps_weights_gathered(training):
         overrides["stage3_param_persistence_threshold"] = sys.maxsize
     return overrides
 
@@ -210,8 +210,7 @@ def _build_optimizer(model: Any, training: Training, device: Device) -> torch.op
     return torch.optim.AdamW(
         build_parameter_groups(model, training),
         lr=0.0,
-        betas=(training.adam.beta1, training.adam.beta2),
-        eps=training.adam.epsilon,
+        **training.adam.to_arguments(),
         fused=find_optimizer_problem(training, device) is None or None,
     )
 

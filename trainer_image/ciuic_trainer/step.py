@@ -126,7 +126,7 @@ class Stepper:
     def _accumulate_gradients(self, batches: Sequence[Batch], layout: StepLayout, labels: torch.Tensor) -> torch.Tensor:
         """Run a forward and a backward pass for each micro-batch, and return their token-summed losses."""
         # The balance loss is a sum over all tokens, including those without a label.
-        balance_weight = labels / layout.padded_tokens
+        balance_weight = labels / layout.tokens
         # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
         scale = self._build_scalar(self.env.world_size) / labels
         micro_losses = torch.zeros(len(batches), device=self.device.torch)
@@ -154,7 +154,8 @@ class Stepper:
 
     def samples_per_step(self, micro_steps: int) -> int:
         """Return the global batch size for a number of micro-steps at the job's full size."""
-        return sum(self.packer.rank_batch_sizes) * self.env.full_world_size // self.env.world_size * micro_steps
+        samples = sum(self.packer.rank_batch_sizes) * self.env.full_world_size // self.env.world_size
+        return self.training.limit_batch(samples * micro_steps)
 
     def _read_step(self, order: SampleOrder, cursor: int, samples: int) -> tuple[StepLayout, list[Batch]]:
         layout = self.packer.arrange(order, cursor, samples)

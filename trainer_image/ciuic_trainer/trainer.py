@@ -32,7 +32,7 @@ import torch.distributed
 import transformers
 
 from ciuic import progress
-from ciuic.ipc.messages import RankWarning, Sender
+from ciuic.ipc.messages import RankWarning, Sender, SettingsResolved
 from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.units import format_bytes
@@ -51,9 +51,8 @@ from ciuic_trainer.checkpoints.snapshot import compute_state_digests
 from ciuic_trainer.checkpoints.state import TrainState, read_run_metadata
 from ciuic_trainer.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.data.dataset import Split, TokenSplit
-from ciuic_trainer.data.epochs import Epoch, count_total_steps, describe_short_run
+from ciuic_trainer.data.epochs import Epoch, choose_defaults, count_total_steps, describe_settings, describe_short_run
 from ciuic_trainer.data.packing import Packer
-from ciuic_trainer.data.records import describe_overlong_records
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.data.sources import compute_data_digest, require_compatible_sources
 from ciuic_trainer.engine.digest import reduce_digests
@@ -126,10 +125,10 @@ class Trainer:
 
         self.device = open_device(env, deterministic=training.deterministic)
         join_process_group(env, self.device)
-        self.model_spec = training.model
+        self.spec = training
         restored = read_run_metadata(env, env.restore) if env.restore else None
         training = self._setup_pretrained(training, restored)
-        training = self._open_data(training)
+        training = self._open_data(training, restored)
         if error := training.find_checkpoint_error(uploads=env.stores_checkpoints):
             raise ConfigurationError(error)
         self._setup_memory(training)
@@ -244,14 +243,21 @@ class Trainer:
         self.log.info(f"model: {training.model.pretrained}, revision {self.pretrained.revision}")
         return resolve_model(training, self.pretrained)
 
-    def _open_data(self, training: Training) -> Training:
+    def _open_data(self, unresolved: Training, restored: RunMetadata | None) -> Training:
         """Open or tokenize the datasets.
 
-        Return `training`, with the evaluation turned off if there is no data for it.
+        Return the resolved settings, with the evaluation turned off if there is no data for it.
         """
+        world_size = self.env.full_world_size
+        saved = restored.defaults if restored else {}
+        self.defaults = {path: saved.get(path, value) for path, value in unresolved.get_defaults().items()}
+        training = unresolved.resolve(world_size, self.defaults)
         model_dir = self.pretrained.directory if self.pretrained else None
         self.data = JobData(training, model_dir, self.env, self.log.info)
         self.sources = self.data.sources
+        if restored is None:
+            self.defaults = choose_defaults(training, self.sources, world_size)
+            training = unresolved.resolve(world_size, self.defaults)
         self.validation = open_validation_data(training, model_dir, self.env, self.log.info)
         if training.eval.every_steps and self.validation is None and not self._has_held_out_records():
             self.log.info("data: no records are held out, so the model is not evaluated")
@@ -265,7 +271,7 @@ class Trainer:
         """Resolve the `Auto` settings and place the snapshots. This must happen before the model takes any memory."""
         env = self.env
         budget = measure_available_memory(self.device, self.env, training)
-        self.training: Training = fit_to_memory(training, self.sources, env, budget)
+        self.training: Training = fit_to_memory(training, self.sources, env, budget, partial(self._warn, "MemoryLow"))
         needed = budget.estimate(self.training, env.world_size)
         self.estimated_memory_bytes = needed.device
         self._log_memory_estimate(needed)
@@ -303,16 +309,13 @@ class Trainer:
                 self.log.info(
                     "data: eval.path replaces the held-out records, which are not used; see data.heldOutEvery"
                 )
-            for description in self.validation.skipped_records:
+            for description in (*self.validation.skipped_records, *self.validation.unused_columns):
                 self.log.info(f"validation data: {description}")
-        if self.data.skipped_records and self.env.rank == 0:
-            self._warn(WarningReason.RECORDS_SKIPPED, "; ".join(self.data.skipped_records))
-        if self.samples.records:
-            if self.env.rank == 0 and self.env.restore is None:
+        if self.env.rank == 0:
+            if self.env.restore is None:
                 self.data.log_sample()
-            warning = describe_overlong_records(self.samples.records, training.get_sequence_length())
-            if warning and self.env.rank == 0:
-                self._warn(WarningReason.RECORDS_TOO_LONG, warning)
+            for reason, message in self.data.list_warnings(self.samples):
+                self._warn(reason, message)
 
     def _setup_evaluation(self) -> None:
         """Select the evaluation samples, and forget the best loss of the restored run if it was measured on other
@@ -327,9 +330,8 @@ class Trainer:
 
     def _resolve_steps(self) -> None:
         """Convert `training.epochs` to steps, and report the total to the agent."""
-        sources = zip(self.samples.sizes, self.training.data.weights(), strict=True)
-        samples = sum(sum(sizes) for sizes, weight in sources if weight)
-        self.epoch = Epoch(samples, has_records=bool(self.samples.records))
+        self.epoch = Epoch.from_split(self.samples, self.training)
+        samples = self.epoch.samples
         steps = count_total_steps(
             self.training,
             self.epoch,
@@ -340,12 +342,13 @@ class Trainer:
         self.training = self.training.with_steps(steps)
         self.progress.set_total_steps(steps)
         batch_size = self.stepper.samples_per_step(self._count_micro_steps())
+        settings = describe_settings(self.training, batch_size)
+        self.log.info(f"settings: {settings}")
+        if self.env.rank == 0:
+            self.sender.send(SettingsResolved(self.env.rank, settings))
         epoch_steps = math.ceil(samples / batch_size)
         self.progress.set_epoch(records=samples if self.epoch.has_records else 0, steps=epoch_steps)
-        unit = "records" if self.epoch.has_records else "samples"
-        self.log.info(
-            f"data: {unit} per epoch: {samples:,}, per step: {batch_size:,}; steps per epoch: {epoch_steps:,}"
-        )
+        self.log.info(self.epoch.describe(batch_size))
         if self.training.epochs is not None:
             self.log.info(f"training.epochs = {self.training.epochs:g} ends at step {steps:,}")
             if self.env.rank == 0 and (warning := describe_short_run(self.training)):
@@ -377,7 +380,7 @@ class Trainer:
         if self.pretrained is None:
             return
         self.frozen_digest = compute_frozen_digest(self.engine.module, self.device.torch)
-        source = self.model_spec.pretrained
+        source = self.spec.model.pretrained
         if restored is not None and not verify_frozen_digest(restored.frozen_digest, self.frozen_digest, source):
             self.log.info(f"model: the precision has changed, so {source} is not compared with the checkpoint")
 
@@ -414,7 +417,7 @@ class Trainer:
 
     def _setup_monitoring(self) -> None:
         self.anomaly_monitor = AnomalyMonitor(self.stepper, self.sender, self.log)
-        self.usage = UsageMeter(self.training, self.precision.dtype, self.device, self.env.world_size)
+        self.usage = UsageMeter(self.engine.module, self.precision.dtype, self.device, self.env.world_size)
         self.profiler = Profiler(self.training.profile, self.env, self.device, self.sender, self.log)
         self.load_monitor: LoadMonitor | None = None
         queries = self.training.accumulation.prometheus
@@ -425,9 +428,8 @@ class Trainer:
             self.load_monitor = LoadMonitor(partial(read_nvml_load, self.device.get_nvml_uuid()), warn)
 
     def _setup_checkpoints(self) -> None:
-        as_specified = self.training.model_copy(update={"model": self.model_spec})
         self.metadata = RunMetadata(
-            compatibility_key=self.env.compatibility_key or build_compatibility_key(as_specified),
+            compatibility_key=self.env.compatibility_key or build_compatibility_key(self.spec),
             data_digest=compute_data_digest(self.sources),
             sequence_length=self.training.get_sequence_length(),
             data_paths=tuple(self.data.locations),
@@ -436,6 +438,7 @@ class Trainer:
             pretrained_revision=self.pretrained.revision if self.pretrained else None,
             frozen_digest=self.frozen_digest,
             export_claim=self.export.claim,
+            defaults=self.defaults,
         )
         self.checkpoints: CheckpointManager = CheckpointManager(
             self.env,
@@ -501,7 +504,7 @@ class Trainer:
 
     def _finish(self) -> None:
         state = self.state
-        if self.training.export is not None:
+        if self.export.claim is not None:
             self.progress.enter(Phase.EXPORT)
         step = state.step
         if self.training.exports_best():

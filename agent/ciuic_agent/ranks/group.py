@@ -123,6 +123,7 @@ class RankGroup:
         self.warnings: dict[str, PodWarning] = {}
         """The latest warning from the ranks for each reason."""
         self.rollback: Rollback | None = None
+        self.settings: str | None = None
         self.processes = RankProcesses(survivors=self._survivors)
         self._thread = ThreadPoolExecutor(1, "start")
         """Processes are started in a thread, because their programs may be on a volume and a fork waits for a reply."""

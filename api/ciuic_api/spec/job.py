@@ -192,13 +192,6 @@ class JobSpec(Schema):
             "training.expertParallel must divide nodes x ranksPerNode; lower it, or change the number of ranks",
         ),
         cel(
-            "!has(self.training) || has(self.cache) || !(has(self.training.data.sources)"
-            " ? self.training.data.sources.exists(s, s.path.startsWith('s3://'))"
-            " : self.training.data.path.startsWith('s3://'))",
-            "cache is required for training.data in S3, because shards are downloaded to a local disk; add cache: {}"
-            " to use an emptyDir volume",
-        ),
-        cel(
             "!has(self.training) || self.training.accumulation.mode != 'Dynamic' || !has(self.accelerator)"
             " || self.accelerator == 'nvidia' || has(self.training.accumulation.prometheus)",
             "training.accumulation.mode Dynamic can read the load of NVIDIA GPUs only; for other accelerators, set"

@@ -20,7 +20,7 @@ from ciuic_api.spec.pod.validation import (
     find_workspace_errors,
 )
 from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
-from ciuic_api.training.spec import DATA_REQUIRED, LENGTH_REQUIRED, SEQUENCE_LENGTH_REQUIRED, Training
+from ciuic_api.training.spec import DATA_REQUIRED, LENGTH_REQUIRED, Training
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 
 from .checkpoint import PVC_SCHEME
@@ -177,10 +177,14 @@ def find_setting_errors(spec: JobSpec) -> list[str]:
 def _find_training_errors(spec: JobSpec, training: Training) -> Iterator[str]:
     if training.lacks_data():
         yield DATA_REQUIRED
-    if training.lacks_sequence_length():
-        yield SEQUENCE_LENGTH_REQUIRED
-    if (training.steps is None) == (training.epochs is None):
+    if not training.has_one_length():
         yield LENGTH_REQUIRED
+    if (size := training.expert_parallel) > 1:
+        model = training.model
+        if model.get_preset() and (experts := model.architecture().n_routed_experts) % size:
+            yield f"training.expertParallel is {size}, which does not divide the {experts} routed experts; change it"
+        elif not model.get_preset() and model.pretrained is None:
+            yield f"training.expertParallel is {size}, which needs model.preset or model.pretrained; remove it"
     checkpoint = spec.checkpoint
     uploads = checkpoint is not None and checkpoint.path is not None
     if error := training.find_checkpoint_error(uploads=uploads):

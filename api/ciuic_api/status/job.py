@@ -335,6 +335,8 @@ class TrainingProgress(Schema):
     """The current optimizer step, counted across attempts and training stages. Absent until one is known."""
     total_steps: int | None = None
     """The step at which training ends. A custom script has one only if its training framework reports it."""
+    settings: Annotated[str, Truncated(200)] | None = None
+    """The built-in trainer's kind of training, such as Full or LoRA, and its main settings, including defaults."""
     records_per_epoch: int | None = None
     """The number of records on which the built-in trainer trains, without held-out and skipped ones. Absent for plain
     text."""

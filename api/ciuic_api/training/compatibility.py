@@ -26,7 +26,7 @@ def build_compatibility_key(training: "Training") -> str:
     key = {
         "version": KEY_VERSION,
         "model": _encode_model(training.model),
-        "sequence_length": training.sequence_length or training.get_sequence_length(),
+        "sequence_length": training.sequence_length,  # The checkpoint has the value of a default or of Auto.
         "seed": training.seed,
     }
     if "overlong_records" in training.data.model_dump(exclude_defaults=True):  # It changes the samples, not the digest.
@@ -74,11 +74,11 @@ def encode_sizes(architecture: "Architecture") -> dict[str, Any]:
 
 def _encode_model(model: "Model") -> dict[str, Any]:
     encoded: dict[str, Any] = {}
-    if model.config is not None:
-        encoded = {"config": model.config.model_dump(mode="json", exclude_unset=True)}
-    elif model.pretrained is None or model.has_preset_fields():
+    if model.get_preset():
         architecture = model.architecture()
         encoded = encode_sizes(architecture) | {"scoring_func": architecture.scoring_func.value}
+    elif model.config is not None:
+        encoded = {"config": model.config.model_dump(mode="json", exclude_unset=True)}
     if model.revision is not None:
         encoded["revision"] = model.revision
     if model.pretrained is not None:

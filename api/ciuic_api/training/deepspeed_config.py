@@ -17,7 +17,7 @@ from pydantic import ConfigDict, Field, ValidationError, field_validator
 
 from ciuic_api.schema import Schema
 
-from .deepspeed_keys import AUTO_KEYS, IGNORED_KEYS, MODELED_KEYS, REPLACED_FIELDS, UNSUPPORTED_KEYS
+from .deepspeed_keys import AUTO_KEYS, IGNORED_KEYS, MODELED_KEYS, UNSUPPORTED_KEYS
 from .deepspeed_schema import SPELLINGS
 
 ZERO = "training.deepspeed.zero_optimization"
@@ -185,7 +185,7 @@ class ParsedConfig:
     """The dotted paths of the keys whose value is "auto"."""
     errors: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
-    """Sentences that name the keys which have no effect or which replace a field of the job."""
+    """Sentences that name the keys which have no effect."""
 
     def resolve_zero(self, hidden_size: int) -> ZeroOptimization:
         """Return the ZeRO settings, with the sizes that transformers derives from the model's hidden size for
@@ -200,9 +200,9 @@ class ParsedConfig:
 
 
 class DeepSpeed(Schema):
-    """A DeepSpeed configuration, as in ds_config.json. Explicit values replace the equivalent fields of `training`, and
-    "auto" takes the value from those fields. If it needs a feature that the trainer lacks, the job stays Pending and
-    lists the keys. See docs/trainer/deepspeed.md."""
+    """A DeepSpeed configuration, as in ds_config.json. A key that is "auto" or missing takes the value of the
+    equivalent field of `training`. If the two have different values, or a key needs a feature that the trainer lacks,
+    the job stays Pending and lists the keys. See docs/trainer/deepspeed.md."""
 
     model_config = ConfigDict(
         alias_generator=None, extra="allow", json_schema_extra={"x-kubernetes-preserve-unknown-fields": True}
@@ -269,8 +269,6 @@ class _Parser:
             expected = error.errors()[0]["msg"].replace("Input should", "it must", 1)
             self._errors.append(f"{path} is {_quote(value)} ({expected})")
             return False
-        if path in REPLACED_FIELDS:
-            self._notes.append(f"{path} is {_quote(value)} and replaces training.{REPLACED_FIELDS[path]}.")
         return True
 
     def _record_unused_key(self, path: str, model: type[Block], prefix: str) -> None:

@@ -28,20 +28,6 @@ MODELED_KEYS = frozenset(f"{block}.{key}" for block, spellings in SPELLINGS.item
 """The documented spellings of the keys in DeepSpeed's own models. DeepSpeed replaces "auto" in these with the
 default."""
 
-REPLACED_FIELDS = {
-    "train_micro_batch_size_per_gpu": "microBatchSize",
-    "gradient_accumulation_steps": "accumulation.steps",
-    "gradient_clipping": "gradientClipping",
-    "optimizer.params.lr": "learningRate.peak",
-    "optimizer.params.betas": "adam.beta1 and beta2",
-    "optimizer.params.eps": "adam.epsilon",
-    "optimizer.params.weight_decay": "weightDecay",
-    "scheduler.type": "learningRate.schedule and minRatio",
-    "scheduler.params.warmup_max_lr": "learningRate.peak",
-    "scheduler.params.warmup_num_steps": "learningRate.warmupSteps",
-}
-"""Maps each key to the field of `training` that it replaces, unless its value is "auto"."""
-
 
 def _zero(*keys: str) -> tuple[str, ...]:
     return tuple(f"zero_optimization.{key}" for key in keys)

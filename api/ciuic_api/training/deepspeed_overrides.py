@@ -1,12 +1,14 @@
-"""Applies a DeepSpeed configuration to the fields of `training`, and checks that the two are consistent."""
+"""Gives each setting of `training` one value: that of its field, of the DeepSpeed configuration or of the defaults.
+
+A field and a key that disagree are an error.
+"""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from ciuic_api.schema import Schema
-
 from .accumulation import AccumulationMode
-from .deepspeed_config import ParsedConfig, Precision, SchedulerType, Settings
+from .deepspeed_config import Precision, SchedulerType, Settings
+from .defaults import BATCH_SIZE, Defaults
 from .learning_rate import Schedule
 
 if TYPE_CHECKING:
@@ -18,30 +20,74 @@ _CLOSEST_SCHEDULES = {
     SchedulerType.WARMUP_DECAY: Schedule.LINEAR,
     SchedulerType.WARMUP_COSINE: Schedule.COSINE,
 }
+_ALTERNATIVES = {
+    "epochs": "steps",
+    "learningRate.warmupSteps": "learningRate.warmupRatio",
+    "learningRate.warmupRatio": "learningRate.warmupSteps",
+}
+"""A field gets no default if its alternative has a value."""
 
 
-def compute_overrides(training: "Training", world_size: int) -> dict[str, Any]:
-    """Return the new values of the fields that the DeepSpeed configuration replaces."""
-    config = training.deepspeed_config()
-    settings = config.settings
+class _Fields:
+    """Gives access to a copy of the fields of `training` by their dotted paths."""
+
+    def __init__(self, training: "Training") -> None:
+        # These two are not copied, because they hold the counted parameters and the parsed configuration.
+        kept = {"model": training.model, "deepspeed": training.deepspeed}
+        self.values = training.model_dump(by_alias=True, exclude=set(kept)) | kept
+
+    def get(self, path: str) -> Any:
+        block, _, name = path.rpartition(".")
+        return self.values.get(block, self.values)[name]
+
+    def fill(self, path: str, value: Any) -> None:
+        block, _, name = path.rpartition(".")
+        if self.get(path) is None:
+            self.values.get(block, self.values)[name] = value
+
+
+def resolve_fields(training: "Training", world_size: int, defaults: Defaults) -> tuple[dict[str, Any], int | None]:
+    """Return the fields with the missing values filled in, and the default batch size if it applies."""
+    settings = training.deepspeed_config().settings
+    fields = _Fields(training)
+    fields.values["precision"] = _resolve_precision(training.precision, settings)
+    for path, _, value in _list_shared_settings(settings):
+        fields.fill(path, value)
+    if settings.train_batch_size is not None:
+        _split_batch(fields, max(1, settings.train_batch_size // world_size), defaults["microBatchSize"])
+
+    batch_size = None
+    has_batch = fields.get("microBatchSize") or fields.get("accumulation.steps")
+    if defaults[BATCH_SIZE] and not has_batch and training.accumulation.mode is AccumulationMode.FIXED:
+        batch_size = defaults[BATCH_SIZE]
+        _split_batch(fields, -(-batch_size // world_size), defaults["microBatchSize"])
+    for path, value in defaults.items():
+        if path != BATCH_SIZE and fields.get(_ALTERNATIVES.get(path, path)) is None:
+            fields.fill(path, value)
+    return fields.values, batch_size
+
+
+def _list_shared_settings(settings: Settings) -> list[tuple[str, str, Any]]:
+    """List the field, the DeepSpeed key and the key's value, if any, of each setting that both can give."""
     optimizer = settings.optimizer.params
-    scheduler = settings.scheduler
+    scheduler = settings.scheduler.params
     beta1, beta2 = optimizer.betas or (None, None)
-    micro_batch_size, micro_steps = _resolve_batch(training, config, world_size)
-    return _without_none(
-        micro_batch_size=micro_batch_size,
-        accumulation=_replace(training.accumulation, steps=micro_steps),
-        gradient_clipping=settings.gradient_clipping,
-        precision=_resolve_precision(training.precision, settings),
-        weight_decay=optimizer.weight_decay,
-        adam=_replace(training.adam, beta1=beta1, beta2=beta2, epsilon=optimizer.eps),
-        learning_rate=_replace(
-            training.learning_rate,
-            peak=optimizer.lr if scheduler.params.warmup_max_lr is None else scheduler.params.warmup_max_lr,
-            warmup_steps=scheduler.params.warmup_num_steps,
-            schedule=_CLOSEST_SCHEDULES[scheduler.type],
-        ),
-    )
+    min_ratios = {None: None, SchedulerType.WARMUP_COSINE: scheduler.cos_min_ratio}
+    return [
+        ("microBatchSize", "train_micro_batch_size_per_gpu", settings.train_micro_batch_size_per_gpu),
+        ("accumulation.steps", "gradient_accumulation_steps", settings.gradient_accumulation_steps),
+        ("gradientClipping", "gradient_clipping", settings.gradient_clipping),
+        ("weightDecay", "optimizer.params.weight_decay", optimizer.weight_decay),
+        ("adam.beta1", "optimizer.params.betas[0]", beta1),
+        ("adam.beta2", "optimizer.params.betas[1]", beta2),
+        ("adam.epsilon", "optimizer.params.eps", optimizer.eps),
+        # As in DeepSpeed, the scheduler's rate comes before the optimizer's.
+        ("learningRate.peak", "scheduler.params.warmup_max_lr", scheduler.warmup_max_lr),
+        ("learningRate.peak", "optimizer.params.lr", optimizer.lr),
+        ("learningRate.warmupSteps", "scheduler.params.warmup_num_steps", scheduler.warmup_num_steps),
+        ("learningRate.schedule", "the schedule of scheduler.type", _CLOSEST_SCHEDULES[settings.scheduler.type]),
+        ("learningRate.minRatio", "the minimum ratio of scheduler", min_ratios.get(settings.scheduler.type, 0)),
+    ]
 
 
 def find_deepspeed_error(training: "Training", world_size: int) -> str | None:
@@ -51,6 +97,7 @@ def find_deepspeed_error(training: "Training", world_size: int) -> str | None:
     resolved = training.resolve(world_size)
     problems = [
         *training.deepspeed.parsed.errors,
+        *_find_two_values(training, resolved),
         *_find_batch_conflicts(resolved, world_size),
         *_find_precision_conflicts(resolved),
         *_find_zero_conflicts(resolved, world_size),
@@ -64,25 +111,26 @@ def find_deepspeed_error(training: "Training", world_size: int) -> str | None:
     return "; ".join(problems) or None
 
 
-def _resolve_batch(training: "Training", config: ParsedConfig, world_size: int) -> tuple[int | str, int | None]:
-    """Return the micro-batch size and the number of micro-steps.
+def _find_two_values(training: "Training", resolved: "Training") -> Iterator[str]:
+    fields = _Fields(training)
+    for path, key, value in _list_shared_settings(training.deepspeed_config().settings):
+        if value is not None and fields.get(path) not in (None, value):
+            yield f"{key} is {value}, but training.{path} is {fields.get(path)} (remove one of them)"
+    if training.precision not in (Precision.AUTO, resolved.precision):
+        key = f"{resolved.precision}.enabled"
+        yield f"{key} is true, but training.precision is {training.precision} (remove one of them)"
 
-    Like DeepSpeed, derive a missing one from the total.
-    """
-    settings = config.settings
-    size = settings.train_micro_batch_size_per_gpu or training.micro_batch_size
-    micro_steps = settings.gradient_accumulation_steps or training.accumulation.steps
-    if settings.train_batch_size is None:
-        return size, micro_steps
-    samples_per_rank = max(1, settings.train_batch_size // world_size)
-    if not isinstance(size, int):  # With an automatic size, accumulation.steps counts samples.
-        return size, micro_steps or samples_per_rank
-    is_size_fixed = settings.train_micro_batch_size_per_gpu or "train_micro_batch_size_per_gpu" in config.auto_keys
-    if micro_steps is None and (is_size_fixed or samples_per_rank % size == 0):
-        return size, max(1, samples_per_rank // size)
-    if is_size_fixed:
-        return size, micro_steps
-    return max(1, samples_per_rank // (micro_steps or 1)), micro_steps or 1
+
+def _split_batch(fields: _Fields, rank_samples: int, default_size: int) -> None:
+    """Derive a missing micro-batch size or number of micro-steps from a rank's samples per step, like DeepSpeed."""
+    micro_steps = fields.get("accumulation.steps")
+    if micro_steps is None and rank_samples % default_size == 0:
+        fields.fill("microBatchSize", default_size)
+    fields.fill("microBatchSize", max(1, rank_samples // (micro_steps or 1)))
+    size = fields.get("microBatchSize")
+    if size == "Auto":  # With an automatic size, accumulation.steps counts samples.
+        size = 1
+    fields.fill("accumulation.steps", max(1, rank_samples // size))
 
 
 def _resolve_precision(requested: Precision, settings: Settings) -> Precision:
@@ -138,11 +186,3 @@ def _find_zero_conflicts(training: "Training", world_size: int) -> Iterator[str]
             yield f"{key}, which DeepSpeed cannot combine with training.expertParallel (remove one of them)"
         if world_size % group:
             yield f"{key}, which does not divide the {world_size} ranks (set it to ranksPerNode)"
-
-
-def _replace(model: Schema, **values: Any) -> Schema:
-    return model.model_copy(update=_without_none(**values))
-
-
-def _without_none(**values: Any) -> dict[str, Any]:
-    return {name: value for name, value in values.items() if value is not None}

@@ -80,29 +80,29 @@ class LearningRate(Schema):
 
     model_config = with_rules(
         cel(
-            "!has(self.warmupRatio) || self.warmupSteps == 10",
+            "!has(self.warmupRatio) || !has(self.warmupSteps)",
             "training.learningRate.warmupSteps has no effect when warmupRatio is set; remove one of them",
         ),
         cel(
-            "!has(self.multiStep) || self.schedule == 'MultiStep'",
+            "!has(self.multiStep) || has(self.schedule) && self.schedule == 'MultiStep'",
             "training.learningRate.multiStep has no effect without schedule MultiStep; set it, or remove multiStep",
         ),
         cel(
-            "!has(self.decay) || self.schedule == 'WarmupStableDecay'",
+            "!has(self.decay) || has(self.schedule) && self.schedule == 'WarmupStableDecay'",
             "training.learningRate.decay has no effect without schedule WarmupStableDecay; set it, or remove decay",
         ),
     )
 
-    peak: Annotated[float, bounded(0, 10)] = 6e-3
+    peak: Annotated[float | None, bounded(0, 10)] = None
     """The learning rate at the end of warmup."""
-    warmup_steps: Annotated[int, bounded(0, 10**9)] = 10
+    warmup_steps: Annotated[int | None, bounded(0, 10**9)] = None
     """The number of optimizer steps for learning rate warmup."""
     warmup_ratio: Annotated[float | None, bounded(0, 1)] = None
     """The length of the warmup as a fraction of all steps, rounded up. It is an alternative to warmupSteps."""
     warmup: Warmup = Warmup.UNIFORM
     """`Uniform` warms up all layers for warmupSteps. `LayerWise` warms up layer i (counted from 1) for warmupSteps * i
     / layers steps, so early layers reach the peak first. Each layer's schedule starts when its own warmup ends."""
-    schedule: Schedule = Schedule.COSINE
+    schedule: Schedule | None = None
     """The learning rate after warmup as a fraction of peak, where p goes from 0 at the end of warmup to 1 at the last
     step. `Cosine` is (1 + cos(pi p)) / 2. `QuarterCosine` is cos(pi p / 2), which stays high for longer. `RisingCosine`
     is cos(pi (1 - p) / 2), the annealing formula as it is often printed: it stays at minRatio during warmup, then rises
@@ -110,9 +110,13 @@ class LearningRate(Schema):
     the milestones in `multiStep`. `WarmupStableDecay` stays at the peak, then falls to minRatio as set in `decay`."""
     multi_step: MultiStep | None = None
     decay: Decay | None = None
-    min_ratio: Annotated[float, bounded(0, 1)] = 0.1
+    min_ratio: Annotated[float | None, bounded(0, 1)] = None
     """The minimum scheduled learning rate, as a fraction of peak."""
     reduce_on_plateau: ReduceOnPlateau | None = None
+
+    def get_peak(self) -> float:
+        assert self.peak is not None, "the settings are not resolved"
+        return self.peak
 
     def resolve_warmup(self, steps: int) -> Self:
         """Return the settings with `warmup_ratio`, if any, converted to steps for a run of `steps` steps."""
@@ -138,13 +142,14 @@ def group_layers(config: LearningRate, layers: int) -> tuple[LayerGroup, ...]:
 
 def compute_warmup_steps(config: LearningRate, group: LayerGroup, layers: int) -> float:
     """Return the number of warmup steps for a layer group, which is proportional to the depth of its last layer."""
-    return config.warmup_steps * group.last / layers
+    return (config.warmup_steps or 0) * group.last / layers
 
 
 def compute_learning_rate(config: LearningRate, step: int, steps: int, warmup: float) -> float:
     """Return the learning rate at `step` (from 1 to `steps`) for parameters that warm up for `warmup` steps."""
+    assert config.schedule and config.min_ratio is not None, "the settings are not resolved"
     if step <= warmup and config.schedule is not Schedule.RISING_COSINE:
-        return config.peak * step / warmup
+        return config.get_peak() * step / warmup
     progress = min(1.0, max(0.0, step - warmup) / max(1.0, steps - warmup))
     match config.schedule:
         case Schedule.COSINE:
@@ -164,7 +169,7 @@ def compute_learning_rate(config: LearningRate, step: int, steps: int, warmup: f
             decay = config.decay or Decay()
             start = max(warmup, steps - round(decay.fraction * steps))
             fraction = _interpolate(decay.shape, (step - start) / max(1.0, steps - start), config.min_ratio)
-    return config.peak * max(config.min_ratio, fraction)
+    return config.get_peak() * max(config.min_ratio, fraction)
 
 
 def _interpolate(shape: DecayShape, progress: float, final: float) -> float:

@@ -1,13 +1,12 @@
-"""Models for `training.model`, which selects a DeepSeek preset, custom sizes or a Hugging Face configuration."""
+"""Models for `training.model`, which selects a pretrained model, a DeepSeek preset or a Hugging Face configuration."""
 
 import enum
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Any, NamedTuple, Self
 
-from pydantic import ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer
-from pydantic.alias_generators import to_camel
+from pydantic import ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
-from ciuic_api.schema import Schema, bounded, cel, checked, find_range_errors, rules
+from ciuic_api.schema import Schema, bounded, cel, checked, find_range_errors, with_rules
 
 
 class ScoringFunc(enum.StrEnum):
@@ -43,22 +42,39 @@ class Architecture:
     scoring_func: ScoringFunc
     routed_scaling_factor: float
 
+    def check(self) -> None:
+        """Raise ValueError if the sizes do not fit together."""
+        group_size, ungrouped = divmod(self.n_routed_experts, self.n_group)
+        limits = {
+            "topk_group": self.n_group,
+            "num_experts_per_tok": group_size * self.topk_group,
+            "first_k_dense_replace": self.num_hidden_layers,
+        }
+        if ungrouped or group_size < 2:
+            raise ValueError(
+                f"config.n_routed_experts is {self.n_routed_experts}, which does not give n_group = {self.n_group}"
+                " equal groups of at least 2 experts; change one of the two"
+            )
+        if self.qk_rope_head_dim % 2:
+            raise ValueError(f"config.qk_rope_head_dim is {self.qk_rope_head_dim}; set it to an even number")
+        for name, limit in limits.items():
+            if (size := getattr(self, name)) > limit:
+                raise ValueError(f"config.{name} is {size}, but the other sizes allow at most {limit}; lower it")
+
     def parameters(self) -> int:
         """Count the trainable parameters as transformers builds them, with untied embeddings and no attention bias."""
         dense, mixture = self._layer_parameters()
         layers = self.first_k_dense_replace * dense + (self.num_hidden_layers - self.first_k_dense_replace) * mixture
         return layers + 2 * self.vocab_size * self.hidden_size + self.hidden_size
 
-    def flops_per_token(self, sequence_length: int) -> int:
-        """Return the forward and backward FLOPs per token: 6 per active weight, plus attention over the full sequence.
-        Recomputation is not counted."""
-        dense, mixture = self._layer_parameters()
-        unused = (self.n_routed_experts - self.num_experts_per_tok) * 3 * self.hidden_size * self.moe_intermediate_size
-        mixture_layers = self.num_hidden_layers - self.first_k_dense_replace
-        weights = self.first_k_dense_replace * dense + mixture_layers * (mixture - unused)
-        head = self.qk_rope_head_dim + self.qk_nope_head_dim + self.v_head_dim
-        attention = self.num_hidden_layers * self.num_attention_heads * head * sequence_length
-        return 6 * (weights + self.vocab_size * self.hidden_size + attention)
+    def sum_adapted_features(self) -> int:
+        """Sum the input and output features of all linear layers that can have a LoRA adapter."""
+        head = 2 * self.qk_nope_head_dim + self.qk_rope_head_dim + 2 * self.v_head_dim
+        latent = 2 * (self.q_lora_rank + self.kv_lora_rank) + self.qk_rope_head_dim
+        layer = 6 * self.hidden_size + self.num_attention_heads * head + latent
+        shared_experts = (self.num_hidden_layers - self.first_k_dense_replace) * self.n_shared_experts
+        inner = self.first_k_dense_replace * self.intermediate_size + shared_experts * self.moe_intermediate_size
+        return self.num_hidden_layers * layer + 3 * inner
 
     def dimensions(self, expert_parallel: int = 1) -> "ModelDimensions":
         """Return the model dimensions that determine the memory use of a rank."""
@@ -198,7 +214,29 @@ INITIALIZER_RANGES = dict.fromkeys(Preset, 0.006) | {Preset.TINY: 0.02}
 """The standard deviation of each preset's initial weights. The DeepSeek-V2 and V3 papers both use 0.006."""
 DEFAULT_BIAS_UPDATE_RATE = 0.001
 SIZES = tuple(asdict(_V3))
-"""The names of the model fields for which a preset provides defaults."""
+"""The fields of `config` that can change a preset."""
+MAX_SIZE = 2**22
+
+
+def _parse_size(name: str, value: Any) -> Any:
+    """Convert a field of `config` to an attribute of `Architecture`. Raises ValueError."""
+    if name not in SIZES:
+        raise ValueError(f"config.{name:.60} cannot change a preset; remove preset, or use only {', '.join(SIZES)}")
+    problem = f"config.{name} is {value!r:.60}; set it to"
+    if name == "scoring_func":
+        if value not in list(ScoringFunc):
+            raise ValueError(f"{problem} sigmoid or softmax")
+        return ScoringFunc(value)
+    if name == "routed_scaling_factor":
+        if type(value) not in (int, float) or not 0 < value <= MAX_SIZE:
+            raise ValueError(f"{problem} a positive number")
+        return float(value)
+    if name == "q_lora_rank" and value is None:
+        return 0
+    lowest = 0 if name in ("q_lora_rank", "first_k_dense_replace") else 1
+    if type(value) is not int or not lowest <= value <= MAX_SIZE:
+        raise ValueError(f"{problem} an integer from {lowest} to {MAX_SIZE}")
+    return value
 
 
 class ModelDimensions(NamedTuple):
@@ -223,8 +261,9 @@ _DENSE_ACTIVATION_FACTOR = 17
 
 class TransformersConfig(Schema):
     """The config.json of a Hugging Face causal language model. Fields that are not listed here are passed through, and
-    unset fields use the transformers defaults. With `pretrained`, list only the fields that you want to change. A model
-    is rejected if the trainer cannot isolate packed documents in it or cannot initialize its weights."""
+    unset fields use the transformers defaults. With `pretrained` or `preset`, list only the fields that you want to
+    change. Of a preset, you can change the sizes and scoring_func. A model is rejected if the trainer cannot isolate
+    packed documents in it or cannot initialize its weights."""
 
     model_config = ConfigDict(
         alias_generator=None, extra="allow", json_schema_extra={"x-kubernetes-preserve-unknown-fields": True}
@@ -283,6 +322,16 @@ class TransformersConfig(Schema):
         parameters = self.num_hidden_layers * layer + embeddings * self.vocab_size * width + width
         return parameters if parameters <= MAX_PARAMETERS else None
 
+    def sum_adapted_features(self) -> int:
+        """Sum the input and output features of the layers that can have an adapter, if `count_parameters` works."""
+        assert self.hidden_size and self.num_hidden_layers
+        heads = self.get_size("num_attention_heads")
+        head = self.get_size("head_dim") or self.hidden_size // heads
+        layer = 4 * self.hidden_size + 2 * head * (heads + self.get_size("num_key_value_heads"))
+        if not self.count_expert_parameters():
+            layer += 3 * (self.hidden_size + self.get_size("intermediate_size"))
+        return self.num_hidden_layers * layer
+
     @model_serializer(mode="wrap")
     def _with_nulls(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Serialize the config with its null values, because `q_lora_rank: null`, for example, differs from the default
@@ -291,33 +340,17 @@ class TransformersConfig(Schema):
         return {**handler(self), **nulls}
 
 
-def size_in_cel(name: str, model: str = "self") -> str:
-    """Return a CEL expression for a model size that falls back to the preset's value. `model` is the CEL path of the
-    model."""
-    field = to_camel(name)
-    preset_values = ", ".join(
-        f"'{preset}': {getattr(architecture, name)!r}" for preset, architecture in PRESETS.items()
-    )
-    preset = f"(has({model}.preset) ? {model}.preset : '{Preset.TINY}')"
-    return f"(has({model}.{field}) ? {model}.{field} : {{{preset_values}}}[{preset}])"
-
-
-_HAS_PRESET_FIELDS = " || ".join(f"has(self.{to_camel(name)})" for name in ("preset", *SIZES))
 REQUIRED_CONFIG_FIELDS = ("model_type", "vocab_size", "hidden_size", "num_hidden_layers")
-"""The fields that `config` must have unless they come from a pretrained model."""
+"""The fields that `config` must have unless they come from a pretrained model or a preset."""
 CONFIG_INCOMPLETE = (
     "training.model.config needs model_type, vocab_size, hidden_size and num_hidden_layers;"
-    " add them, or set training.model.pretrained"
+    " add them, or set training.model.pretrained or preset"
 )
 MODELSCOPE_SCHEME = "modelscope://"
 HUB_ID_PATTERN = "[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9_][A-Za-z0-9._-]*)?"
 _RULES = (
     cel(
-        f"!has(self.config) || !({_HAS_PRESET_FIELDS})",
-        "training.model.config describes the whole model; remove preset and the size fields, or remove config",
-    ),
-    cel(
-        "!has(self.config) || has(self.pretrained) || "
+        "!has(self.config) || has(self.pretrained) || has(self.preset) || "
         + " && ".join(f"has(self.config.{name})" for name in REQUIRED_CONFIG_FIELDS),
         CONFIG_INCOMPLETE,
     ),
@@ -330,92 +363,18 @@ _RULES = (
         "!has(self.trustRemoteCode) || !self.trustRemoteCode || has(self.pretrained)",
         "training.model.trustRemoteCode has no effect without pretrained; remove it",
     ),
-    cel(
-        f"{size_in_cel('n_routed_experts')} % {size_in_cel('n_group')} == 0",
-        "training.model.nRoutedExperts must be a multiple of nGroup; change one of the two",
-    ),
-    cel(
-        f"{size_in_cel('topk_group')} <= {size_in_cel('n_group')}",
-        "training.model.topkGroup must not exceed nGroup; lower topkGroup",
-    ),
-    cel(
-        f"{size_in_cel('num_experts_per_tok')} * {size_in_cel('n_group')}"
-        f" <= {size_in_cel('n_routed_experts')} * {size_in_cel('topk_group')}",
-        "training.model.numExpertsPerTok must not exceed the number of experts in topkGroup groups;"
-        " lower numExpertsPerTok",
-    ),
-    cel(
-        f"{size_in_cel('n_routed_experts')} >= 2 * {size_in_cel('n_group')}",
-        "training.model.nRoutedExperts must be at least twice nGroup; lower nGroup",
-    ),
-    cel(
-        "!has(self.qkRopeHeadDim) || self.qkRopeHeadDim % 2 == 0",
-        "training.model.qkRopeHeadDim must be even: rotary embeddings work on pairs of dimensions; add or subtract 1",
-    ),
-    cel(
-        f"{size_in_cel('first_k_dense_replace')} <= {size_in_cel('num_hidden_layers')}",
-        "training.model.firstKDenseReplace must not exceed numHiddenLayers; lower firstKDenseReplace",
-    ),
 )
-
-
-def _extend_schema(schema: dict[str, Any]) -> None:
-    """Add the validation rules to the model's schema, and append the preset values to the description of each size."""
-    schema |= rules(*_RULES)
-    for name in SIZES:
-        preset_values = ", ".join(f"{preset} {getattr(architecture, name)}" for preset, architecture in PRESETS.items())
-        schema["properties"][to_camel(name)]["description"] += f" Presets: {preset_values}."
 
 
 class Model(Schema):
     """The model to train. To fine-tune a model, set only `pretrained`. To train from scratch, choose a DeepSeek preset
-    and optionally override individual sizes, which are named as in config.json but in camelCase. For any other causal
-    language model, set `config` instead."""
+    and optionally change its sizes in `config`. For any other causal language model, set only `config`."""
 
-    model_config = ConfigDict(json_schema_extra=_extend_schema)
+    model_config = with_rules(*_RULES)
 
     preset: Preset | None = None
     """A published DeepSeek architecture, with multi-head latent attention and mixture-of-experts (MoE) layers. Defaults
     to Tiny, a test model that trains on two CPU cores."""
-    vocab_size: Annotated[int | None, bounded(256, 4194304)] = None
-    """The vocabulary size of the model. It must be at least that of the data's tokenizer."""
-    hidden_size: Annotated[int | None, bounded(8, 65536)] = None
-    """The dimension of the hidden states."""
-    num_hidden_layers: Annotated[int | None, bounded(1, 512)] = None
-    """The total number of decoder layers, both dense and MoE."""
-    first_k_dense_replace: Annotated[int | None, bounded(0, 512)] = None
-    """The number of initial layers that use a dense MLP instead of experts."""
-    num_attention_heads: Annotated[int | None, bounded(1, 1024)] = None
-    """The number of attention heads per layer."""
-    q_lora_rank: Annotated[int | None, bounded(0, 65536)] = None
-    """The rank of the low-rank query projection. 0 selects a full projection."""
-    kv_lora_rank: Annotated[int | None, bounded(1, 65536)] = None
-    """The rank of the low-rank key and value projection."""
-    qk_rope_head_dim: Annotated[int | None, bounded(2, 1024)] = None
-    """The number of dimensions per query and key head that use rotary position embeddings."""
-    qk_nope_head_dim: Annotated[int | None, bounded(1, 1024)] = None
-    """The number of dimensions per query and key head that have no position embedding."""
-    v_head_dim: Annotated[int | None, bounded(1, 1024)] = None
-    """The dimension of each value head."""
-    intermediate_size: Annotated[int | None, bounded(1, 1048576)] = None
-    """The intermediate dimension of a dense MLP."""
-    moe_intermediate_size: Annotated[int | None, bounded(1, 1048576)] = None
-    """The intermediate dimension of each expert."""
-    n_routed_experts: Annotated[int | None, bounded(2, 4096)] = None
-    """The number of experts per MoE layer that the router chooses from."""
-    n_shared_experts: Annotated[int | None, bounded(1, 64)] = None
-    """The number of experts per MoE layer that process every token."""
-    num_experts_per_tok: Annotated[int | None, bounded(1, 64)] = None
-    """The number of routed experts that are selected for each token."""
-    n_group: Annotated[int | None, bounded(1, 256)] = None
-    """The number of groups that the routed experts are divided into."""
-    topk_group: Annotated[int | None, bounded(1, 256)] = None
-    """The number of expert groups that each token can be routed to."""
-    scoring_func: ScoringFunc | None = None
-    """The scoring function of the expert router. With `sigmoid` (DeepSeek-V3), a per-expert bias balances the load; see
-    biasUpdateRate. With `softmax` (DeepSeek-V2), only training.auxLossCoefficient balances it."""
-    routed_scaling_factor: Annotated[float | None, bounded(0.01, 1000)] = None
-    """The factor by which the output of the routed experts is scaled."""
     bias_update_rate: Annotated[float | None, bounded(0, 1)] = None
     """The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free load balancing).
     It applies to routers that have such a bias, as in DeepSeek-V3 and later. Defaults to 0.001 when training from
@@ -448,6 +407,12 @@ class Model(Schema):
     _parameters: int | None = None
     _trainable_parameters: int | None = None
 
+    @model_validator(mode="after")
+    def _check_sizes(self) -> Self:
+        if self.preset is not None:
+            self.architecture().check()
+        return self
+
     def with_counts(self, parameters: int, trainable: int | None = None) -> Self:
         """Return a copy with the numbers of parameters that were counted in the built model.
 
@@ -470,12 +435,13 @@ class Model(Schema):
         fields: dict[str, Any] = {"config": stored}
         for scoring, model_type in MODEL_TYPES.items():
             if stored.get("model_type") == model_type:
-                fields = {"preset": Preset.DEEPSEEK_V3, "q_lora_rank": 0, "n_group": 1, "topk_group": 1}
-                fields |= {name: stored[name] for name in SIZES if stored.get(name) is not None}
-                fields["scoring_func"] = scoring
-                if missing := set(SIZES) - fields.keys():
+                sizes: dict[str, Any] = {"q_lora_rank": 0, "n_group": 1, "topk_group": 1}
+                sizes |= {name: stored[name] for name in SIZES if stored.get(name) is not None}
+                sizes["scoring_func"] = scoring
+                if missing := set(SIZES) - sizes.keys():
                     raise ValueError(f"config.json has no {min(missing)}")
-        model = Model.model_validate(fields | {"pretrained": self.pretrained})
+                fields = {"preset": self.preset or Preset.DEEPSEEK_V3, "config": sizes}
+        model = Model.model_validate(dict(self) | fields)
         if errors := list(find_range_errors(model, "training.model")):
             raise ValueError(errors[0])
         return model
@@ -485,21 +451,24 @@ class Model(Schema):
             return self.bias_update_rate
         return DEFAULT_BIAS_UPDATE_RATE if self.pretrained is None else 0.0
 
-    def has_preset_fields(self) -> bool:
-        """Return whether the preset or any of its sizes is set."""
-        return any(getattr(self, name) is not None for name in ("preset", *SIZES))
+    def get_preset(self) -> Preset | None:
+        """Return the preset that describes the model, or None if `config` or the pretrained model alone does."""
+        if self.config is None and self.pretrained is None:
+            return self.preset or Preset.TINY
+        return self.preset
 
     def is_described(self) -> bool:
         """Return whether the dimensions are known. Otherwise, only the trainer finds them out."""
-        if self.config is None:
-            return self.pretrained is None or self.preset is not None
-        return bool(self._parameters or self.config.count_parameters())
+        if self.get_preset():
+            return True
+        return self.config is not None and bool(self._parameters or self.config.count_parameters())
 
     def architecture(self) -> Architecture:
-        """Return the preset's architecture with the user's overrides applied. This is only meaningful if `config` is
-        not set."""
-        configured = {name: value for name in SIZES if (value := getattr(self, name)) is not None}
-        return replace(PRESETS[self.preset or Preset.TINY], **configured)
+        """Return the preset's architecture with the changes in `config`. This is only meaningful with a preset."""
+        if self.preset is None or self.config is None:
+            return PRESETS[self.preset or Preset.TINY]
+        changes = self.config.model_dump(exclude_none=True)
+        return replace(PRESETS[self.preset], **{name: _parse_size(name, value) for name, value in changes.items()})
 
     def max_sequence_length(self) -> int:
         """Return the longest sequence, in tokens, that `sequenceLength: Auto` can select for this model."""
@@ -512,7 +481,7 @@ class Model(Schema):
         The numbers of parameters are only meaningful if `is_described` is true.
         """
         config = self.config
-        if config is None:
+        if config is None or self.preset:
             return self.architecture().dimensions(expert_parallel)
         if not (config.vocab_size and config.hidden_size and config.num_hidden_layers):
             raise ValueError(CONFIG_INCOMPLETE)

@@ -1,7 +1,4 @@
-"""Models for `spec.training`, the configuration of the built-in trainer.
-
-The defaults describe a tiny test model that trains on two CPU cores.
-"""
+"""Models for `spec.training`, the configuration of the built-in trainer."""
 
 import enum
 from typing import Annotated, Any, Literal, Self
@@ -12,17 +9,11 @@ from ciuic_api.schema import Quantity, Schema, bounded, cel, checked, directory_
 
 from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, AccumulationMode
 from .deepspeed_config import DeepSpeed, ParsedConfig, Precision, Settings, ZeroOptimization
-from .deepspeed_overrides import compute_overrides
+from .deepspeed_overrides import resolve_fields
+from .defaults import DEFAULTS, Defaults, Kind
 from .learning_rate import LearningRate, compute_learning_rate
 from .memory_estimate import MIN_AUTO_SEQUENCE_LENGTH, ActivationCheckpointing
-from .model import (
-    AUX_LOSS_COEFFICIENTS,
-    HUB_ID_PATTERN,
-    MODELSCOPE_SCHEME,
-    Model,
-    Preset,
-    size_in_cel,
-)
+from .model import AUX_LOSS_COEFFICIENTS, HUB_ID_PATTERN, MODELSCOPE_SCHEME, Model, Preset
 
 Pattern = Annotated[str, Field(min_length=1, max_length=200)]
 Patterns = Annotated[tuple[Pattern, ...], Field(max_length=32)]
@@ -63,8 +54,9 @@ def _build_hub_rule(field: str) -> dict[str, str]:
 
 
 class Columns(Schema):
-    """Names the columns of raw records, as `columns` does in LLaMA-Factory. The common names are recognized without it.
-    Set `text`, or `messages`, or `prompt` and `response`."""
+    """Names the columns of raw records, as `columns` does in LLaMA-Factory. It is required unless they have a standard
+    layout: `messages`, ShareGPT, Alpaca, `prompt` with `completion`, or `text` alone. Set `text`, or `messages`, or
+    `prompt` and `response`."""
 
     model_config = with_rules(
         cel(
@@ -123,11 +115,6 @@ class Source(Schema):
 SAMPLE_DATA_PATH = "/opt/ciuic/data/kjv"
 MAX_SAMPLE_MODEL_PARAMETERS = 10_000_000
 """A resized Tiny preset with more parameters than this needs its own data."""
-TEST_SEQUENCE_LENGTH = 64
-SEQUENCE_LENGTH_REQUIRED = (
-    f"training.sequenceLength is required for this model: the default of {TEST_SEQUENCE_LENGTH} tokens is only for the"
-    " Tiny test model; set it to a number such as 4096, or to Auto"
-)
 DATA_REQUIRED = (
     "training.data is required for this model: the bundled sample text is only for the Tiny test model; set"
     f" training.data.path to your data, or for a smoke test set training.data.sources to [{{path: {SAMPLE_DATA_PATH}}}]"
@@ -188,7 +175,7 @@ class Data(Schema):
     """A path in the pod, an S3 URI, or the ID of a dataset: `owner/name` on the Hugging Face Hub, or
     `modelscope://owner/name`. A path or URI names the output directory of `ciuic-tokenize`, or raw data: a file, a
     directory or a pattern such as `/data/train-*.parquet`. S3 data uses the endpoint, region and credentials of
-    `checkpoint`, and needs `cache`. `kubectl deepseek run -f` also accepts a path relative to the job file, and uploads
+    `checkpoint`. `kubectl deepseek run -f` also accepts a path relative to the job file, and uploads
     it. The default is sample text for the Tiny model only."""
     subset: HubName = None
     """The subset of a dataset ID, which is also called its configuration. It is required if there are several and none
@@ -217,8 +204,8 @@ class Data(Schema):
     """One in this many raw records is held out for evaluation. With 0, all records are used for training, and there is
     no evaluation."""
     overlong_records: OverlongRecords = OverlongRecords.TRUNCATE
-    """The policy for a conversation with more tokens than `sequenceLength`. `Truncate` keeps its beginning, and `Skip`
-    leaves it out. The job reports how many are affected."""
+    """The policy for a record with more tokens than `sequenceLength`. `Truncate` keeps the beginning of a conversation,
+    and splits a text into several records. `Skip` leaves the record out. The job reports how many lose tokens."""
 
     def overrides_tokenizer(self) -> bool:
         """Return whether the data is not encoded with the pretrained model's own tokenizer and chat template."""
@@ -285,14 +272,18 @@ class Evaluation(Schema):
 
 
 class Adam(Schema):
-    """The hyperparameters of the AdamW optimizer. The defaults are those of the DeepSeek papers."""
+    """The hyperparameters of the AdamW optimizer."""
 
-    beta1: Annotated[float, bounded(0, 0.999999)] = 0.9
+    beta1: Annotated[float | None, bounded(0, 0.999999)] = None
     """The decay rate of the gradient's moving average."""
-    beta2: Annotated[float, bounded(0, 0.999999)] = 0.95
-    """The decay rate of the squared gradient's moving average. The default in transformers is 0.999."""
-    epsilon: Annotated[float, bounded(1e-30, 1)] = 1e-8
+    beta2: Annotated[float | None, bounded(0, 0.999999)] = None
+    """The decay rate of the squared gradient's moving average."""
+    epsilon: Annotated[float | None, bounded(1e-30, 1)] = None
     """The term that is added to the denominator of the update."""
+
+    def to_arguments(self) -> dict[str, Any]:
+        """Return the resolved settings as keyword arguments of PyTorch's AdamW."""
+        return {"betas": (self.beta1, self.beta2), "eps": self.epsilon}
 
 
 class Profile(Schema):
@@ -315,6 +306,7 @@ class ExportDtype(enum.StrEnum):
 class ExportFormat(enum.StrEnum):
     MERGED = "Merged"
     ADAPTER = "Adapter"
+    DISABLED = "Disabled"
 
 
 class ExportCheckpoint(enum.StrEnum):
@@ -323,7 +315,16 @@ class ExportCheckpoint(enum.StrEnum):
 
 
 class Export(Schema):
-    """Writes the model in Hugging Face format after the last step. The job completes only if the export succeeds."""
+    """Writes the model in Hugging Face format after the last step. The job completes only if the export succeeds.
+    A pretrained model is exported by default."""
+
+    model_config = with_rules(
+        cel(
+            "!has(self.format) || self.format != 'Disabled'"
+            " || !(has(self.path) || has(self.checkpoint) || has(self.dtype))",
+            "training.export.format Disabled turns the export off, so its other fields have no effect; remove them",
+        )
+    )
 
     path: Annotated[str | None, directory_field("training.export.path")] = None
     """Defaults to the directory `export` of the run, from which `kubectl deepseek download` fetches the model.
@@ -331,8 +332,8 @@ class Export(Schema):
     the endpoint, region and credentials of `checkpoint`. It must be empty or hold an earlier export of this job, which
     is replaced."""
     format: ExportFormat | None = None
-    """The output of a job with `lora`. `Merged`, the default, is a complete model with the adapters added to its
-    weights. `Adapter` is only the adapters, in the format of the peft library."""
+    """`Merged`, the default, is a complete model, with the adapters of `lora` added to its weights. `Adapter` is only
+    the adapters, in the format of the peft library. `Disabled` turns the export off."""
     checkpoint: ExportCheckpoint | None = None
     """The weights to export. `Last`, the default, is the last step. `Best` is the checkpoint with the lowest evaluation
     loss. With `Best`, training waits for a running upload instead of skipping a better checkpoint."""
@@ -364,9 +365,10 @@ class Guards(Schema):
     """Skips and reports optimizer steps with a loss or gradient spike. Steps with a NaN or infinite loss or gradient
     are always skipped."""
 
-    spike_sigma: Annotated[float, bounded(0, 1000)] = 6.0
+    spike_sigma: Annotated[float | None, bounded(0, 1000)] = None
     """A step is skipped if its loss or log gradient norm is this many standard deviations above the recent mean. 0
-    disables spike detection. At the default of 6, a norm below 4.5 times the typical norm is never a spike."""
+    disables spike detection, which is the default for a pretrained model. At 6, the default for other models, a norm
+    below 4.5 times the typical norm is never a spike."""
     spike_window_steps: Annotated[int, bounded(8, 512)] = 128
     """The number of recent steps used as the baseline for spike detection. Detection starts when the window is half
     full."""
@@ -446,18 +448,20 @@ def _bounded_or_auto(field: str, low: int, high: int, remedy: str) -> Any:
 
 LENGTH_REQUIRED = "training needs exactly one of steps and epochs; for example, set steps: 1000 or epochs: 3"
 _HAS_REAL_MODEL = (
-    "(has(self.model.config) || has(self.model.pretrained) || has(self.model.preset) && self.model.preset != 'Tiny')"
+    "(has(self.model.pretrained) || (has(self.model.preset) ? self.model.preset != 'Tiny' : has(self.model.config)))"
 )
+_HAS_AUTO_BATCH = "(has(self.microBatchSize) && self.microBatchSize == 'Auto')"
 _EXPORTS_ADAPTER = "(has(self.export) && has(self.export.format) && self.export.format == 'Adapter')"
 _EMPTY_DEEPSPEED_CONFIG = ParsedConfig(Settings())
 
 
 class Training(Schema):
-    """Configures the built-in DeepSpeed ZeRO-3 trainer. The defaults suit the Tiny test model. For any other model, set
-    at least sequenceLength, learningRate and data."""
+    """Configures the built-in DeepSpeed ZeRO-3 trainer. To fine-tune, set `model.pretrained` and `data`. The defaults
+    of the length, the batch, the learning rate and the optimizer depend on the kind of training, and a run keeps them
+    when it resumes. See docs/trainer/training.md for their values."""
 
     model_config = with_rules(
-        cel("has(self.steps) != has(self.epochs)", LENGTH_REQUIRED),
+        cel("has(self.steps) ? !has(self.epochs) : has(self.epochs) || has(self.model.pretrained)", LENGTH_REQUIRED),
         cel(
             "has(self.model.pretrained) || !has(self.lora) && !has(self.freeze)",
             "training.lora and training.freeze need a model to start from;"
@@ -477,40 +481,43 @@ class Training(Schema):
             " model.biasUpdateRate",
         ),
         cel(
-            "has(self.lora) || !has(self.export) || !has(self.export.format)",
+            "has(self.lora) || !has(self.export) || !has(self.export.format) || self.export.format == 'Disabled'",
             "training.export.format has no effect without training.lora; remove it",
         ),
         cel(
-            "!has(self.epochs) || self.accumulation.mode != 'Dynamic'",
+            "has(self.steps) || self.accumulation.mode != 'Dynamic'",
             "training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode",
         ),
         cel(
-            "!has(self.rankWeights) || (type(self.microBatchSize) == int"
-            " && self.microBatchSize > 1) || has(self.deepspeed)",
+            "!has(self.rankWeights) || has(self.deepspeed) || (has(self.microBatchSize)"
+            f" ? type(self.microBatchSize) == int && self.microBatchSize > 1 : !{_HAS_REAL_MODEL})",
             "training.rankWeights requires a microBatchSize above 1, because each rank gets at least"
             " one sample; raise microBatchSize, or remove rankWeights",
         ),
         cel(
-            "self.microBatchSize != 'Auto' || self.accumulation.mode == 'Fixed'",
+            f"!{_HAS_AUTO_BATCH} || self.accumulation.mode == 'Fixed'",
             "training.microBatchSize Auto requires a fixed number of samples per step;"
             " set microBatchSize to a number, or remove accumulation.mode",
         ),
         cel(
-            "self.microBatchSize != 'Auto' || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
+            f"!{_HAS_AUTO_BATCH} || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
             " || has(self.deepspeed)",
             "training.microBatchSize Auto requires accumulation.steps above 1; set it to the number of samples per rank"
             " and optimizer step, for example 16",
         ),
         cel(
-            "(!has(self.model.preset) || self.model.preset == 'Tiny') || self.learningRate.peak <= 0.002",
-            "training.learningRate.peak must be at most 0.002 with a DeepSeek preset,"
-            " and its default is for the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite",
+            "!has(self.model.preset) || self.model.preset == 'Tiny' || !has(self.learningRate.peak)"
+            " || self.learningRate.peak <= 0.002",
+            "training.learningRate.peak must be at most 0.002 with a DeepSeek preset; lower or remove it",
         ),
         cel(
             f"has(self.data.sources) || self.data.path != '{SAMPLE_DATA_PATH}' || !{_HAS_REAL_MODEL}",
             DATA_REQUIRED,
         ),
-        cel(f"has(self.sequenceLength) || !{_HAS_REAL_MODEL}", SEQUENCE_LENGTH_REQUIRED),
+        cel(
+            "!has(self.model.pretrained) || has(self.guards.spikeSigma) || self.guards.spikeWindowSteps == 128",
+            "training.guards.spikeWindowSteps has no effect on a pretrained model without spikeSigma; set that to 6",
+        ),
         cel(
             "!has(self.export) || !has(self.export.path) || !has(self.model.pretrained)"
             " || self.export.path != self.model.pretrained",
@@ -529,17 +536,10 @@ class Training(Schema):
             " || !has(self.model.config.model_type) || self.model.config.model_type in ['deepseek_v2', 'deepseek_v3']",
             "training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3; remove it",
         ),
-        cel(
-            "self.expertParallel <= 1 || (has(self.model.pretrained) && !has(self.model.preset))"
-            " || (!has(self.model.config) &&"
-            f" {size_in_cel('n_routed_experts', 'self.model')} % self.expertParallel == 0)",
-            "training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with"
-            " model.config; lower it",
-        ),
     )
 
     steps: Annotated[int | None, bounded(1, 10**9)] = None
-    """The total number of optimizer steps to train for. Set either this or `epochs`."""
+    """The total number of optimizer steps to train for. Set this or `epochs`. A fine-tune defaults to 3 epochs."""
     epochs: Annotated[float | None, bounded(0.001, 10**6)] = None
     """The number of passes over the training data, which may be a fraction. The trainer converts it to steps when it
     has read the data, and reports them in `status.progress.totalSteps`."""
@@ -555,15 +555,15 @@ class Training(Schema):
         BeforeValidator(_number_or_auto),
         _bounded_or_auto("training.sequenceLength", 8, 1048576, "4096 is common"),
     ] = None
-    """The number of tokens per sample of plain text, and the limit for a record.
-    Required, except for the Tiny test model, which defaults to 64. `Auto` selects the
+    """The number of tokens per sample of plain text, and the limit for a record. Defaults to 4096 or the model's
+    lower limit, and to 64 for the Tiny test model. `Auto` selects the
     largest power of two that the memory, data and model allow at the first start, and keeps it for the run. For `Auto`,
     the model's limit is 4096 with a preset, or max_position_embeddings with a config."""
     micro_batch_size: Annotated[
-        int | Literal["Auto"],
+        int | Literal["Auto"] | None,
         BeforeValidator(_number_or_auto),
         _bounded_or_auto("training.microBatchSize", 1, 65536, "smaller values use less memory"),
-    ] = 4
+    ] = None
     """The number of samples per rank in one micro-step (forward and backward pass). With `Auto`, each rank processes
     accumulation.steps samples per optimizer step, in the largest micro-batches that fit in memory. For conversations
     and prompts, a sample is one record, as in TRL and LLaMA-Factory."""
@@ -584,10 +584,10 @@ class Training(Schema):
     always fp32."""
     linear_precision: LinearPrecision = LinearPrecision()
     learning_rate: LearningRate = LearningRate()
-    weight_decay: Annotated[float, bounded(0, 1)] = 0.1
+    weight_decay: Annotated[float | None, bounded(0, 1)] = None
     """The weight decay of the AdamW optimizer."""
     adam: Adam = Adam()
-    gradient_clipping: Annotated[float, bounded(0, 1e6)] = 1.0
+    gradient_clipping: Annotated[float | None, bounded(0, 1e6)] = None
     """The maximum global gradient norm. 0 disables clipping."""
     aux_loss_coefficient: Annotated[
         float | None,
@@ -624,6 +624,42 @@ class Training(Schema):
     collectors. The others record the metrics of rank 0, by default offline. `WandB` and `MLflow` require the wandb or
     mlflow Python package in the image."""
     deepspeed: DeepSpeed | None = None
+
+    _batch_size: int | None = None
+
+    @property
+    def kind(self) -> Kind:
+        if self.model.pretrained is not None:
+            return Kind.LORA if self.lora else Kind.FULL
+        return Kind.TINY if self.model.get_preset() is Preset.TINY else Kind.PRETRAINING
+
+    def get_defaults(self) -> Defaults:
+        """Return the defaults of a new run, before the size of its data is known."""
+        defaults = DEFAULTS[self.kind]
+        return defaults | {"sequenceLength": min(defaults["sequenceLength"], self.model.max_sequence_length())}
+
+    def resolve(self, world_size: int, defaults: Defaults | None = None) -> Self:
+        """Return the settings with each missing value taken from the DeepSpeed configuration, or else the defaults."""
+        fields, batch_size = resolve_fields(self, world_size, defaults or self.get_defaults())
+        resolved = self.model_validate(fields)
+        resolved._batch_size = batch_size or self._batch_size
+        return resolved
+
+    def limit_batch(self, samples: int) -> int:
+        """Return the size of a step that has room for `samples`. The ranks need not divide the default batch size."""
+        return min(samples, self._batch_size or samples)
+
+    def has_one_length(self) -> bool:
+        """Return whether exactly one of `steps` and `epochs` has a value or a default."""
+        if self.steps is not None:
+            return self.epochs is None
+        return bool(self.epochs or self.get_defaults()["epochs"])
+
+    def get_export(self) -> Export | None:
+        """Return the export that follows the last step, if there is one."""
+        if self.export is None:
+            return Export() if self.model.pretrained else None
+        return None if self.export.format is ExportFormat.DISABLED else self.export
 
     def get_steps(self) -> int:
         """Return the total number of optimizer steps.
@@ -666,14 +702,16 @@ class Training(Schema):
 
     def get_micro_batch_size(self) -> int:
         """Return the micro-batch size per rank, or its lower bound of 1 if `Auto` has not been resolved yet."""
-        return self.micro_batch_size if isinstance(self.micro_batch_size, int) else 1
+        if self.micro_batch_size == "Auto":
+            return 1
+        return self.micro_batch_size or int(self.get_defaults()["microBatchSize"])
 
     def get_sequence_length(self) -> int:
         """Return the sequence length in tokens, or the shortest automatic length if `Auto` has not been resolved
         yet."""
         if self.sequence_length == "Auto":
             return MIN_AUTO_SEQUENCE_LENGTH
-        return self.sequence_length or TEST_SEQUENCE_LENGTH
+        return self.sequence_length or int(self.get_defaults()["sequenceLength"])
 
     def count_trainable_parameters(self, parameters: int) -> int:
         """Return the number of trained parameters, or an overestimate, for a model that has `parameters` in total."""
@@ -681,6 +719,10 @@ class Training(Schema):
             return self.model.trainable_parameters
         if self.lora is None:
             return parameters
+        if self.model.preset is not None:
+            return self.lora.rank * self.model.architecture().sum_adapted_features()
+        if self.model.config is not None and self.model.config.count_parameters():
+            return self.lora.rank * self.model.config.sum_adapted_features()
         # Adapters have less than 3 * rank / hidden size of a model's parameters, and the hidden size of published
         # models is about the cube root of their parameters, or more.
         return round(3 * self.lora.rank * float(max(0, parameters) ** (2 / 3)))
@@ -702,17 +744,11 @@ class Training(Schema):
         """Return the job's ZeRO settings. Sizes that are "auto" are not resolved."""
         return self.deepspeed_config().settings.zero_optimization
 
-    def resolve(self, world_size: int) -> Self:
-        """Return the training settings with the valid values from the DeepSpeed configuration applied."""
-        if self.deepspeed is None:
-            return self
-        return self.model_copy(update=compute_overrides(self, world_size))
-
     def compute_learning_rate(self, step: int, warmup: float) -> float:
         """Return the scheduled rate at `step` (from 1) for parameters that warm up for `warmup` steps."""
         scheduler = self.deepspeed_config().settings.scheduler
         if scheduler.type is not None:
-            return scheduler.compute_learning_rate(self.learning_rate.peak, step, self.get_steps(), warmup)
+            return scheduler.compute_learning_rate(self.learning_rate.get_peak(), step, self.get_steps(), warmup)
         return compute_learning_rate(self.learning_rate, step, self.get_steps(), warmup)
 
     def supports_world_size(self, world_size: int) -> bool:
@@ -721,17 +757,9 @@ class Training(Schema):
 
     def lacks_data(self) -> bool:
         """Return whether a real model would train on the bundled sample text by default."""
-        return self.data == Data() and self._has_real_model()
-
-    def lacks_sequence_length(self) -> bool:
-        """Return whether a real model would train with the sequence length of the test model by default."""
-        return self.sequence_length is None and self._has_real_model()
-
-    def _has_real_model(self) -> bool:
-        model = self.model
-        if model.config or model.pretrained or model.preset not in (None, Preset.TINY):
-            return True
-        return model.architecture().parameters() > MAX_SAMPLE_MODEL_PARAMETERS
+        if self.data != Data():
+            return False
+        return self.kind is not Kind.TINY or self.model.architecture().parameters() > MAX_SAMPLE_MODEL_PARAMETERS
 
     def get_aux_loss_coefficient(self) -> float:
         """Return the coefficient of the expert load-balancing loss, which defaults to that of the preset."""

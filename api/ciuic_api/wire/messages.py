@@ -300,6 +300,7 @@ class WarningReason(enum.StrEnum):
     RECORDS_TOO_LONG = "RecordsTooLong"
     SNAPSHOT_MEMORY_LOW = "SnapshotMemoryLow"
     RECORDS_SKIPPED = "RecordsSkipped"
+    COLUMNS_UNUSED = "ColumnsUnused"
     DIVERGING = "Diverging"
     WARMUP_TOO_LONG = "WarmupTooLong"
     KERNEL_UNAVAILABLE = "KernelUnavailable"
@@ -799,6 +800,8 @@ class Report(Message, frozen=True, kw_only=True):
     metrics: Metrics | None = None
     logged_losses: Annotated[tuple[LoggedLoss, ...], limit(MAX_LOGGED_LOSSES)] = ()
     """Only the pod of rank 0 sends these, and only while `metrics` has no loss."""
+    settings: Sentence | None = None
+    """The built-in trainer's summary of its settings. Only the pod of rank 0 sends it."""
     rollback: Rollback | None = None
     """The rollback that the ranks of this attempt requested before exiting."""
     divergence: Divergence | None = None

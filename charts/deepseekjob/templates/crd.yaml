@@ -110,10 +110,6 @@ spec:
             - message: training.expertParallel must divide nodes x ranksPerNode; lower it, or change the number of ranks
               rule: '!has(self.training) || self.training.expertParallel <= 1 || self.nodes * self.ranksPerNode % self.training.expertParallel
                 == 0'
-            - message: 'cache is required for training.data in S3, because shards are downloaded to a local disk; add cache:
-                {} to use an emptyDir volume'
-              rule: '!has(self.training) || has(self.cache) || !(has(self.training.data.sources) ? self.training.data.sources.exists(s,
-                s.path.startsWith(''s3://'')) : self.training.data.path.startsWith(''s3://''))'
             - message: training.accumulation.mode Dynamic can read the load of NVIDIA GPUs only; for other accelerators, set
                 training.accumulation.prometheus
               rule: '!has(self.training) || self.training.accumulation.mode != ''Dynamic'' || !has(self.accelerator) || self.accelerator
@@ -213,11 +209,12 @@ spec:
                 maxLength: 1024
               training:
                 type: object
-                description: Configures the built-in DeepSpeed ZeRO-3 trainer. The defaults suit the Tiny test model. For
-                  any other model, set at least sequenceLength, learningRate and data.
+                description: Configures the built-in DeepSpeed ZeRO-3 trainer. To fine-tune, set `model.pretrained` and `data`.
+                  The defaults of the length, the batch, the learning rate and the optimizer depend on the kind of training,
+                  and a run keeps them when it resumes. See docs/trainer/training.md for their values.
                 x-kubernetes-validations:
                 - message: 'training needs exactly one of steps and epochs; for example, set steps: 1000 or epochs: 3'
-                  rule: has(self.steps) != has(self.epochs)
+                  rule: 'has(self.steps) ? !has(self.epochs) : has(self.epochs) || has(self.model.pretrained)'
                 - message: training.lora and training.freeze need a model to start from; set training.model.pretrained, or
                     remove them
                   rule: has(self.model.pretrained) || !has(self.lora) && !has(self.freeze)
@@ -231,30 +228,31 @@ spec:
                   rule: '!(has(self.export) && has(self.export.format) && self.export.format == ''Adapter'') || !has(self.model.biasUpdateRate)
                     || self.model.biasUpdateRate == 0.0'
                 - message: training.export.format has no effect without training.lora; remove it
-                  rule: has(self.lora) || !has(self.export) || !has(self.export.format)
+                  rule: has(self.lora) || !has(self.export) || !has(self.export.format) || self.export.format == 'Disabled'
                 - message: training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode
-                  rule: '!has(self.epochs) || self.accumulation.mode != ''Dynamic'''
+                  rule: has(self.steps) || self.accumulation.mode != 'Dynamic'
                 - message: training.rankWeights requires a microBatchSize above 1, because each rank gets at least one sample;
                     raise microBatchSize, or remove rankWeights
-                  rule: '!has(self.rankWeights) || (type(self.microBatchSize) == int && self.microBatchSize > 1) || has(self.deepspeed)'
+                  rule: '!has(self.rankWeights) || has(self.deepspeed) || (has(self.microBatchSize) ? type(self.microBatchSize)
+                    == int && self.microBatchSize > 1 : !(has(self.model.pretrained) || (has(self.model.preset) ? self.model.preset
+                    != ''Tiny'' : has(self.model.config))))'
                 - message: training.microBatchSize Auto requires a fixed number of samples per step; set microBatchSize to
                     a number, or remove accumulation.mode
-                  rule: self.microBatchSize != 'Auto' || self.accumulation.mode == 'Fixed'
+                  rule: '!(has(self.microBatchSize) && self.microBatchSize == ''Auto'') || self.accumulation.mode == ''Fixed'''
                 - message: training.microBatchSize Auto requires accumulation.steps above 1; set it to the number of samples
                     per rank and optimizer step, for example 16
-                  rule: self.microBatchSize != 'Auto' || (has(self.accumulation.steps) && self.accumulation.steps > 1) ||
-                    has(self.deepspeed)
-                - message: training.learningRate.peak must be at most 0.002 with a DeepSeek preset, and its default is for
-                    the tiny model; set a lower value, for example 4.2e-4 as in DeepSeek-V2-Lite
-                  rule: (!has(self.model.preset) || self.model.preset == 'Tiny') || self.learningRate.peak <= 0.002
+                  rule: '!(has(self.microBatchSize) && self.microBatchSize == ''Auto'') || (has(self.accumulation.steps) &&
+                    self.accumulation.steps > 1) || has(self.deepspeed)'
+                - message: training.learningRate.peak must be at most 0.002 with a DeepSeek preset; lower or remove it
+                  rule: '!has(self.model.preset) || self.model.preset == ''Tiny'' || !has(self.learningRate.peak) || self.learningRate.peak
+                    <= 0.002'
                 - message: 'training.data is required for this model: the bundled sample text is only for the Tiny test model;
                     set training.data.path to your data, or for a smoke test set training.data.sources to [{path: /opt/ciuic/data/kjv}]'
-                  rule: has(self.data.sources) || self.data.path != '/opt/ciuic/data/kjv' || !(has(self.model.config) || has(self.model.pretrained)
-                    || has(self.model.preset) && self.model.preset != 'Tiny')
-                - message: 'training.sequenceLength is required for this model: the default of 64 tokens is only for the Tiny
-                    test model; set it to a number such as 4096, or to Auto'
-                  rule: has(self.sequenceLength) || !(has(self.model.config) || has(self.model.pretrained) || has(self.model.preset)
-                    && self.model.preset != 'Tiny')
+                  rule: 'has(self.data.sources) || self.data.path != ''/opt/ciuic/data/kjv'' || !(has(self.model.pretrained)
+                    || (has(self.model.preset) ? self.model.preset != ''Tiny'' : has(self.model.config)))'
+                - message: training.guards.spikeWindowSteps has no effect on a pretrained model without spikeSigma; set that
+                    to 6
+                  rule: '!has(self.model.pretrained) || has(self.guards.spikeSigma) || self.guards.spikeWindowSteps == 128'
                 - message: training.export.path would overwrite model.pretrained; choose another path
                   rule: '!has(self.export) || !has(self.export.path) || !has(self.model.pretrained) || self.export.path !=
                     self.model.pretrained'
@@ -265,16 +263,11 @@ spec:
                 - message: training.auxLossCoefficient applies only to model_type deepseek_v2 and deepseek_v3; remove it
                   rule: '!has(self.auxLossCoefficient) || self.auxLossCoefficient == 0.0 || !has(self.model.config) || !has(self.model.config.model_type)
                     || self.model.config.model_type in [''deepseek_v2'', ''deepseek_v3'']'
-                - message: training.expertParallel must divide the routed experts of a DeepSeek preset, and must be 1 with
-                    model.config; lower it
-                  rule: 'self.expertParallel <= 1 || (has(self.model.pretrained) && !has(self.model.preset)) || (!has(self.model.config)
-                    && (has(self.model.nRoutedExperts) ? self.model.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64,
-                    ''DeepSeek-V2'': 160, ''DeepSeek-V3'': 256}[(has(self.model.preset) ? self.model.preset : ''Tiny'')])
-                    % self.expertParallel == 0)'
                 properties:
                   steps:
                     type: integer
-                    description: The total number of optimizer steps to train for. Set either this or `epochs`.
+                    description: The total number of optimizer steps to train for. Set this or `epochs`. A fine-tune defaults
+                      to 3 epochs.
                     minimum: 1
                     maximum: 1000000000
                   epochs:
@@ -289,59 +282,20 @@ spec:
                   model:
                     type: object
                     description: The model to train. To fine-tune a model, set only `pretrained`. To train from scratch, choose
-                      a DeepSeek preset and optionally override individual sizes, which are named as in config.json but in
-                      camelCase. For any other causal language model, set `config` instead.
+                      a DeepSeek preset and optionally change its sizes in `config`. For any other causal language model,
+                      set only `config`.
                     default:
                       trustRemoteCode: false
                     x-kubernetes-validations:
-                    - message: training.model.config describes the whole model; remove preset and the size fields, or remove
-                        config
-                      rule: '!has(self.config) || !(has(self.preset) || has(self.vocabSize) || has(self.hiddenSize) || has(self.numHiddenLayers)
-                        || has(self.firstKDenseReplace) || has(self.numAttentionHeads) || has(self.qLoraRank) || has(self.kvLoraRank)
-                        || has(self.qkRopeHeadDim) || has(self.qkNopeHeadDim) || has(self.vHeadDim) || has(self.intermediateSize)
-                        || has(self.moeIntermediateSize) || has(self.nRoutedExperts) || has(self.nSharedExperts) || has(self.numExpertsPerTok)
-                        || has(self.nGroup) || has(self.topkGroup) || has(self.scoringFunc) || has(self.routedScalingFactor))'
                     - message: training.model.config needs model_type, vocab_size, hidden_size and num_hidden_layers; add
-                        them, or set training.model.pretrained
-                      rule: '!has(self.config) || has(self.pretrained) || has(self.config.model_type) && has(self.config.vocab_size)
-                        && has(self.config.hidden_size) && has(self.config.num_hidden_layers)'
+                        them, or set training.model.pretrained or preset
+                      rule: '!has(self.config) || has(self.pretrained) || has(self.preset) || has(self.config.model_type)
+                        && has(self.config.vocab_size) && has(self.config.hidden_size) && has(self.config.num_hidden_layers)'
                     - message: training.model.revision applies only if pretrained is a Hugging Face or ModelScope model ID;
                         remove it
                       rule: '!has(self.revision) || has(self.pretrained) && !self.pretrained.startsWith(''/'') && !self.pretrained.startsWith(''s3://'')'
                     - message: training.model.trustRemoteCode has no effect without pretrained; remove it
                       rule: '!has(self.trustRemoteCode) || !self.trustRemoteCode || has(self.pretrained)'
-                    - message: training.model.nRoutedExperts must be a multiple of nGroup; change one of the two
-                      rule: '(has(self.nRoutedExperts) ? self.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'':
-                        160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) % (has(self.nGroup) ? self.nGroup
-                        : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
-                        ? self.preset : ''Tiny'')]) == 0'
-                    - message: training.model.topkGroup must not exceed nGroup; lower topkGroup
-                      rule: '(has(self.topkGroup) ? self.topkGroup : {''Tiny'': 1, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'':
-                        3, ''DeepSeek-V3'': 4}[(has(self.preset) ? self.preset : ''Tiny'')]) <= (has(self.nGroup) ? self.nGroup
-                        : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
-                        ? self.preset : ''Tiny'')])'
-                    - message: training.model.numExpertsPerTok must not exceed the number of experts in topkGroup groups;
-                        lower numExpertsPerTok
-                      rule: '(has(self.numExpertsPerTok) ? self.numExpertsPerTok : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 6,
-                        ''DeepSeek-V2'': 6, ''DeepSeek-V3'': 8}[(has(self.preset) ? self.preset : ''Tiny'')]) * (has(self.nGroup)
-                        ? self.nGroup : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
-                        ? self.preset : ''Tiny'')]) <= (has(self.nRoutedExperts) ? self.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'':
-                        64, ''DeepSeek-V2'': 160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) * (has(self.topkGroup)
-                        ? self.topkGroup : {''Tiny'': 1, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 3, ''DeepSeek-V3'': 4}[(has(self.preset)
-                        ? self.preset : ''Tiny'')])'
-                    - message: training.model.nRoutedExperts must be at least twice nGroup; lower nGroup
-                      rule: '(has(self.nRoutedExperts) ? self.nRoutedExperts : {''Tiny'': 8, ''DeepSeek-V2-Lite'': 64, ''DeepSeek-V2'':
-                        160, ''DeepSeek-V3'': 256}[(has(self.preset) ? self.preset : ''Tiny'')]) >= 2 * (has(self.nGroup)
-                        ? self.nGroup : {''Tiny'': 2, ''DeepSeek-V2-Lite'': 1, ''DeepSeek-V2'': 8, ''DeepSeek-V3'': 8}[(has(self.preset)
-                        ? self.preset : ''Tiny'')])'
-                    - message: 'training.model.qkRopeHeadDim must be even: rotary embeddings work on pairs of dimensions;
-                        add or subtract 1'
-                      rule: '!has(self.qkRopeHeadDim) || self.qkRopeHeadDim % 2 == 0'
-                    - message: training.model.firstKDenseReplace must not exceed numHiddenLayers; lower firstKDenseReplace
-                      rule: '(has(self.firstKDenseReplace) ? self.firstKDenseReplace : {''Tiny'': 1, ''DeepSeek-V2-Lite'':
-                        1, ''DeepSeek-V2'': 1, ''DeepSeek-V3'': 3}[(has(self.preset) ? self.preset : ''Tiny'')]) <= (has(self.numHiddenLayers)
-                        ? self.numHiddenLayers : {''Tiny'': 3, ''DeepSeek-V2-Lite'': 27, ''DeepSeek-V2'': 60, ''DeepSeek-V3'':
-                        61}[(has(self.preset) ? self.preset : ''Tiny'')])'
                     properties:
                       preset:
                         type: string
@@ -352,125 +306,6 @@ spec:
                         - DeepSeek-V2-Lite
                         - DeepSeek-V2
                         - DeepSeek-V3
-                      vocabSize:
-                        type: integer
-                        description: 'The vocabulary size of the model. It must be at least that of the data''s tokenizer.
-                          Presets: Tiny 1024, DeepSeek-V2-Lite 102400, DeepSeek-V2 102400, DeepSeek-V3 129280.'
-                        minimum: 256
-                        maximum: 4194304
-                      hiddenSize:
-                        type: integer
-                        description: 'The dimension of the hidden states. Presets: Tiny 64, DeepSeek-V2-Lite 2048, DeepSeek-V2
-                          5120, DeepSeek-V3 7168.'
-                        minimum: 8
-                        maximum: 65536
-                      numHiddenLayers:
-                        type: integer
-                        description: 'The total number of decoder layers, both dense and MoE. Presets: Tiny 3, DeepSeek-V2-Lite
-                          27, DeepSeek-V2 60, DeepSeek-V3 61.'
-                        minimum: 1
-                        maximum: 512
-                      firstKDenseReplace:
-                        type: integer
-                        description: 'The number of initial layers that use a dense MLP instead of experts. Presets: Tiny
-                          1, DeepSeek-V2-Lite 1, DeepSeek-V2 1, DeepSeek-V3 3.'
-                        minimum: 0
-                        maximum: 512
-                      numAttentionHeads:
-                        type: integer
-                        description: 'The number of attention heads per layer. Presets: Tiny 4, DeepSeek-V2-Lite 16, DeepSeek-V2
-                          128, DeepSeek-V3 128.'
-                        minimum: 1
-                        maximum: 1024
-                      qLoraRank:
-                        type: integer
-                        description: 'The rank of the low-rank query projection. 0 selects a full projection. Presets: Tiny
-                          32, DeepSeek-V2-Lite 0, DeepSeek-V2 1536, DeepSeek-V3 1536.'
-                        minimum: 0
-                        maximum: 65536
-                      kvLoraRank:
-                        type: integer
-                        description: 'The rank of the low-rank key and value projection. Presets: Tiny 16, DeepSeek-V2-Lite
-                          512, DeepSeek-V2 512, DeepSeek-V3 512.'
-                        minimum: 1
-                        maximum: 65536
-                      qkRopeHeadDim:
-                        type: integer
-                        description: 'The number of dimensions per query and key head that use rotary position embeddings.
-                          Presets: Tiny 8, DeepSeek-V2-Lite 64, DeepSeek-V2 64, DeepSeek-V3 64.'
-                        minimum: 2
-                        maximum: 1024
-                      qkNopeHeadDim:
-                        type: integer
-                        description: 'The number of dimensions per query and key head that have no position embedding. Presets:
-                          Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2 128, DeepSeek-V3 128.'
-                        minimum: 1
-                        maximum: 1024
-                      vHeadDim:
-                        type: integer
-                        description: 'The dimension of each value head. Presets: Tiny 16, DeepSeek-V2-Lite 128, DeepSeek-V2
-                          128, DeepSeek-V3 128.'
-                        minimum: 1
-                        maximum: 1024
-                      intermediateSize:
-                        type: integer
-                        description: 'The intermediate dimension of a dense MLP. Presets: Tiny 160, DeepSeek-V2-Lite 10944,
-                          DeepSeek-V2 12288, DeepSeek-V3 18432.'
-                        minimum: 1
-                        maximum: 1048576
-                      moeIntermediateSize:
-                        type: integer
-                        description: 'The intermediate dimension of each expert. Presets: Tiny 32, DeepSeek-V2-Lite 1408,
-                          DeepSeek-V2 1536, DeepSeek-V3 2048.'
-                        minimum: 1
-                        maximum: 1048576
-                      nRoutedExperts:
-                        type: integer
-                        description: 'The number of experts per MoE layer that the router chooses from. Presets: Tiny 8, DeepSeek-V2-Lite
-                          64, DeepSeek-V2 160, DeepSeek-V3 256.'
-                        minimum: 2
-                        maximum: 4096
-                      nSharedExperts:
-                        type: integer
-                        description: 'The number of experts per MoE layer that process every token. Presets: Tiny 1, DeepSeek-V2-Lite
-                          2, DeepSeek-V2 2, DeepSeek-V3 1.'
-                        minimum: 1
-                        maximum: 64
-                      numExpertsPerTok:
-                        type: integer
-                        description: 'The number of routed experts that are selected for each token. Presets: Tiny 2, DeepSeek-V2-Lite
-                          6, DeepSeek-V2 6, DeepSeek-V3 8.'
-                        minimum: 1
-                        maximum: 64
-                      nGroup:
-                        type: integer
-                        description: 'The number of groups that the routed experts are divided into. Presets: Tiny 2, DeepSeek-V2-Lite
-                          1, DeepSeek-V2 8, DeepSeek-V3 8.'
-                        minimum: 1
-                        maximum: 256
-                      topkGroup:
-                        type: integer
-                        description: 'The number of expert groups that each token can be routed to. Presets: Tiny 1, DeepSeek-V2-Lite
-                          1, DeepSeek-V2 3, DeepSeek-V3 4.'
-                        minimum: 1
-                        maximum: 256
-                      scoringFunc:
-                        type: string
-                        description: 'The scoring function of the expert router. With `sigmoid` (DeepSeek-V3), a per-expert
-                          bias balances the load; see biasUpdateRate. With `softmax` (DeepSeek-V2), only training.auxLossCoefficient
-                          balances it. Presets: Tiny sigmoid, DeepSeek-V2-Lite softmax, DeepSeek-V2 softmax, DeepSeek-V3 sigmoid.'
-                        enum:
-                        - sigmoid
-                        - softmax
-                      routedScalingFactor:
-                        type: number
-                        description: 'The factor by which the output of the routed experts is scaled. Presets: Tiny 2.5, DeepSeek-V2-Lite
-                          1.0, DeepSeek-V2 16.0, DeepSeek-V3 2.5.'
-                        minimum: 0.01
-                        maximum: 1000
-                        x-kubernetes-validations:
-                        - message: it must not be 0; use at least 0.01
-                          rule: self != 0.0
                       biasUpdateRate:
                         type: number
                         description: The amount by which the router bias is adjusted after each optimizer step (auxiliary-loss-free
@@ -481,9 +316,10 @@ spec:
                       config:
                         type: object
                         description: The config.json of a Hugging Face causal language model. Fields that are not listed here
-                          are passed through, and unset fields use the transformers defaults. With `pretrained`, list only
-                          the fields that you want to change. A model is rejected if the trainer cannot isolate packed documents
-                          in it or cannot initialize its weights.
+                          are passed through, and unset fields use the transformers defaults. With `pretrained` or `preset`,
+                          list only the fields that you want to change. Of a preset, you can change the sizes and scoring_func.
+                          A model is rejected if the trainer cannot isolate packed documents in it or cannot initialize its
+                          weights.
                         x-kubernetes-preserve-unknown-fields: true
                         properties:
                           model_type:
@@ -608,9 +444,8 @@ spec:
                         description: 'A path in the pod, an S3 URI, or the ID of a dataset: `owner/name` on the Hugging Face
                           Hub, or `modelscope://owner/name`. A path or URI names the output directory of `ciuic-tokenize`,
                           or raw data: a file, a directory or a pattern such as `/data/train-*.parquet`. S3 data uses the
-                          endpoint, region and credentials of `checkpoint`, and needs `cache`. `kubectl deepseek run -f` also
-                          accepts a path relative to the job file, and uploads it. The default is sample text for the Tiny
-                          model only.'
+                          endpoint, region and credentials of `checkpoint`. `kubectl deepseek run -f` also accepts a path
+                          relative to the job file, and uploads it. The default is sample text for the Tiny model only.'
                         default: /opt/ciuic/data/kjv
                         minLength: 1
                         maxLength: 1024
@@ -683,8 +518,9 @@ spec:
                               maxLength: 256
                             columns:
                               type: object
-                              description: Names the columns of raw records, as `columns` does in LLaMA-Factory. The common
-                                names are recognized without it. Set `text`, or `messages`, or `prompt` and `response`.
+                              description: 'Names the columns of raw records, as `columns` does in LLaMA-Factory. It is required
+                                unless they have a standard layout: `messages`, ShareGPT, Alpaca, `prompt` with `completion`,
+                                or `text` alone. Set `text`, or `messages`, or `prompt` and `response`.'
                               x-kubernetes-validations: &id001
                               - message: columns.text is for plain text, so the other columns have no effect; remove either
                                 rule: '!has(self.text) || !(has(self.messages) || has(self.prompt) || has(self.query) || has(self.response)
@@ -759,8 +595,9 @@ spec:
                         maxLength: 32768
                       columns:
                         type: object
-                        description: Names the columns of raw records, as `columns` does in LLaMA-Factory. The common names
-                          are recognized without it. Set `text`, or `messages`, or `prompt` and `response`.
+                        description: 'Names the columns of raw records, as `columns` does in LLaMA-Factory. It is required
+                          unless they have a standard layout: `messages`, ShareGPT, Alpaca, `prompt` with `completion`, or
+                          `text` alone. Set `text`, or `messages`, or `prompt` and `response`.'
                         x-kubernetes-validations: *id001
                         properties:
                           text:
@@ -834,17 +671,18 @@ spec:
                         maximum: 1000000000
                       overlongRecords:
                         type: string
-                        description: The policy for a conversation with more tokens than `sequenceLength`. `Truncate` keeps
-                          its beginning, and `Skip` leaves it out. The job reports how many are affected.
+                        description: The policy for a record with more tokens than `sequenceLength`. `Truncate` keeps the
+                          beginning of a conversation, and splits a text into several records. `Skip` leaves the record out.
+                          The job reports how many lose tokens.
                         default: Truncate
                         enum:
                         - Truncate
                         - Skip
                   sequenceLength:
-                    description: The number of tokens per sample of plain text, and the limit for a record. Required, except
-                      for the Tiny test model, which defaults to 64. `Auto` selects the largest power of two that the memory,
-                      data and model allow at the first start, and keeps it for the run. For `Auto`, the model's limit is
-                      4096 with a preset, or max_position_embeddings with a config.
+                    description: The number of tokens per sample of plain text, and the limit for a record. Defaults to 4096
+                      or the model's lower limit, and to 64 for the Tiny test model. `Auto` selects the largest power of two
+                      that the memory, data and model allow at the first start, and keeps it for the run. For `Auto`, the
+                      model's limit is 4096 with a preset, or max_position_embeddings with a config.
                     minimum: 8
                     maximum: 1048576
                     x-kubernetes-validations:
@@ -855,7 +693,6 @@ spec:
                     description: The number of samples per rank in one micro-step (forward and backward pass). With `Auto`,
                       each rank processes accumulation.steps samples per optimizer step, in the largest micro-batches that
                       fit in memory. For conversations and prompts, a sample is one record, as in TRL and LLaMA-Factory.
-                    default: 4
                     minimum: 1
                     maximum: 65536
                     x-kubernetes-validations:
@@ -927,6 +764,7 @@ spec:
                       steps:
                         type: integer
                         description: The number of micro-steps per optimizer step. Defaults to 1, or to 8 in the mode ByStep.
+                          If microBatchSize is not set either, the mode Fixed uses the default batch size.
                         minimum: 1
                         maximum: 65536
                       mode:
@@ -1054,31 +892,25 @@ spec:
                     description: The learning rate rises linearly to `peak` during warmup, then follows `schedule` until the
                       last step. After warmup, the scheduled rate is at least `peak * minRatio`.
                     default:
-                      peak: 0.006
-                      warmupSteps: 10
                       warmup: Uniform
-                      schedule: Cosine
-                      minRatio: 0.1
                     x-kubernetes-validations:
                     - message: training.learningRate.warmupSteps has no effect when warmupRatio is set; remove one of them
-                      rule: '!has(self.warmupRatio) || self.warmupSteps == 10'
+                      rule: '!has(self.warmupRatio) || !has(self.warmupSteps)'
                     - message: training.learningRate.multiStep has no effect without schedule MultiStep; set it, or remove
                         multiStep
-                      rule: '!has(self.multiStep) || self.schedule == ''MultiStep'''
+                      rule: '!has(self.multiStep) || has(self.schedule) && self.schedule == ''MultiStep'''
                     - message: training.learningRate.decay has no effect without schedule WarmupStableDecay; set it, or remove
                         decay
-                      rule: '!has(self.decay) || self.schedule == ''WarmupStableDecay'''
+                      rule: '!has(self.decay) || has(self.schedule) && self.schedule == ''WarmupStableDecay'''
                     properties:
                       peak:
                         type: number
                         description: The learning rate at the end of warmup.
-                        default: 0.006
                         minimum: 0
                         maximum: 10
                       warmupSteps:
                         type: integer
                         description: The number of optimizer steps for learning rate warmup.
-                        default: 10
                         minimum: 0
                         maximum: 1000000000
                       warmupRatio:
@@ -1104,7 +936,6 @@ spec:
                           it is often printed: it stays at minRatio during warmup, then rises to the peak at the last step.
                           `Constant` stays at the peak. `Linear` falls evenly to minRatio. `MultiStep` drops at the milestones
                           in `multiStep`. `WarmupStableDecay` stays at the peak, then falls to minRatio as set in `decay`.'
-                        default: Cosine
                         enum:
                         - Cosine
                         - QuarterCosine
@@ -1158,7 +989,6 @@ spec:
                       minRatio:
                         type: number
                         description: The minimum scheduled learning rate, as a fraction of peak.
-                        default: 0.1
                         minimum: 0
                         maximum: 1
                       reduceOnPlateau:
@@ -1198,31 +1028,26 @@ spec:
                   weightDecay:
                     type: number
                     description: The weight decay of the AdamW optimizer.
-                    default: 0.1
                     minimum: 0
                     maximum: 1
                   adam:
                     type: object
-                    description: The hyperparameters of the AdamW optimizer. The defaults are those of the DeepSeek papers.
+                    description: The hyperparameters of the AdamW optimizer.
                     default: {}
                     properties:
                       beta1:
                         type: number
                         description: The decay rate of the gradient's moving average.
-                        default: 0.9
                         minimum: 0
                         maximum: 0.999999
                       beta2:
                         type: number
-                        description: The decay rate of the squared gradient's moving average. The default in transformers
-                          is 0.999.
-                        default: 0.95
+                        description: The decay rate of the squared gradient's moving average.
                         minimum: 0
                         maximum: 0.999999
                       epsilon:
                         type: number
                         description: The term that is added to the denominator of the update.
-                        default: 1.0e-08
                         minimum: 1.0e-30
                         maximum: 1
                         x-kubernetes-validations:
@@ -1231,7 +1056,6 @@ spec:
                   gradientClipping:
                     type: number
                     description: The maximum global gradient norm. 0 disables clipping.
-                    default: 1.0
                     minimum: 0
                     maximum: 1000000.0
                   auxLossCoefficient:
@@ -1258,9 +1082,8 @@ spec:
                       spikeSigma:
                         type: number
                         description: A step is skipped if its loss or log gradient norm is this many standard deviations above
-                          the recent mean. 0 disables spike detection. At the default of 6, a norm below 4.5 times the typical
-                          norm is never a spike.
-                        default: 6.0
+                          the recent mean. 0 disables spike detection, which is the default for a pretrained model. At 6,
+                          the default for other models, a norm below 4.5 times the typical norm is never a spike.
                         minimum: 0
                         maximum: 1000
                       spikeWindowSteps:
@@ -1358,8 +1181,8 @@ spec:
                       everySteps:
                         type: integer
                         description: The number of optimizer steps between in-memory snapshots. Each checkpoint also takes
-                          one.
-                        default: 10
+                          one. By default, the trainer chooses the interval from their cost, so that they take at most 2%
+                          of the time.
                         minimum: 1
                         maximum: 1000000000
                       peers:
@@ -1381,8 +1204,8 @@ spec:
                           rule: self.matches('^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$')
                   checkpointEverySteps:
                     type: integer
-                    description: The number of optimizer steps between checkpoints in the store.
-                    default: 100
+                    description: The number of optimizer steps between checkpoints in the store. By default, the trainer chooses
+                      the interval from their cost, up to 30 minutes.
                     minimum: 1
                     maximum: 1000000000
                   checkpointEveryEpochs:
@@ -1397,7 +1220,12 @@ spec:
                   export:
                     type: object
                     description: Writes the model in Hugging Face format after the last step. The job completes only if the
-                      export succeeds.
+                      export succeeds. A pretrained model is exported by default.
+                    x-kubernetes-validations:
+                    - message: training.export.format Disabled turns the export off, so its other fields have no effect; remove
+                        them
+                      rule: '!has(self.format) || self.format != ''Disabled'' || !(has(self.path) || has(self.checkpoint)
+                        || has(self.dtype))'
                     properties:
                       path:
                         type: string
@@ -1413,11 +1241,13 @@ spec:
                           rule: self.startsWith('/') || self.startsWith('s3://')
                       format:
                         type: string
-                        description: The output of a job with `lora`. `Merged`, the default, is a complete model with the
-                          adapters added to its weights. `Adapter` is only the adapters, in the format of the peft library.
+                        description: '`Merged`, the default, is a complete model, with the adapters of `lora` added to its
+                          weights. `Adapter` is only the adapters, in the format of the peft library. `Disabled` turns the
+                          export off.'
                         enum:
                         - Merged
                         - Adapter
+                        - Disabled
                       checkpoint:
                         type: string
                         description: The weights to export. `Last`, the default, is the last step. `Best` is the checkpoint
@@ -1473,9 +1303,9 @@ spec:
                       - MLflow
                   deepspeed:
                     type: object
-                    description: A DeepSpeed configuration, as in ds_config.json. Explicit values replace the equivalent fields
-                      of `training`, and "auto" takes the value from those fields. If it needs a feature that the trainer
-                      lacks, the job stays Pending and lists the keys. See docs/trainer/deepspeed.md.
+                    description: A DeepSpeed configuration, as in ds_config.json. A key that is "auto" or missing takes the
+                      value of the equivalent field of `training`. If the two have different values, or a key needs a feature
+                      that the trainer lacks, the job stays Pending and lists the keys. See docs/trainer/deepspeed.md.
                     x-kubernetes-preserve-unknown-fields: true
                     properties: {}
               command:
@@ -2458,7 +2288,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reference/reasons.md.
                       minItems: 1
-                      maxItems: 58
+                      maxItems: 59
                       x-kubernetes-list-type: atomic
                       items:
                         type: string
@@ -2509,6 +2339,7 @@ spec:
                         - SnapshotMemoryLow
                         - RecordsTooLong
                         - RecordsSkipped
+                        - ColumnsUnused
                         - WarmupTooLong
                         - KernelUnavailable
                         - BestCheckpointMissing
@@ -2943,7 +2774,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 52
+                maxItems: 53
                 x-kubernetes-list-type: atomic
                 items:
                   type: object
@@ -3070,6 +2901,11 @@ spec:
                     type: integer
                     description: The step at which training ends. A custom script has one only if its training framework reports
                       it.
+                  settings:
+                    type: string
+                    description: The built-in trainer's kind of training, such as Full or LoRA, and its main settings, including
+                      defaults.
+                    maxLength: 200
                   loss:
                     type: string
                     description: The latest training loss.

@@ -19,7 +19,7 @@ from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import AGENT_PREFIX, parse_line
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
-from ciuic_api.training.spec import EXPORT_DIRECTORY
+from ciuic_api.training.spec import EXPORT_DIRECTORY, Training
 from ciuic_cli.common.console import err, out, print_hint, print_line
 from ciuic_cli.views.progress import ProgressReporter
 from ciuic_cli.views.status import render_progress_line
@@ -205,7 +205,7 @@ def _report_end(runner: Runner, body: Json, signals: list[int]) -> int:
 
 
 def _print_results(body: Json) -> None:
-    export = body["spec"].get("training", {}).get("export")
+    export = Training.read_leniently(body["spec"].get("training", {})).get_export()
     if export is not None and (location := RunLocation.from_job(body)):
-        print_hint(f"The model is in {export.get('path') or f'{location.uri}/{EXPORT_DIRECTORY}'}", style="none")
+        print_hint(f"The model is in {export.path or f'{location.uri}/{EXPORT_DIRECTORY}'}", style="none")
     print_hint(f"To see its curves:  deepseekjob dashboard --local {body['metadata']['name']}")

@@ -46,10 +46,11 @@ def build_chart(training: Training, points: int) -> Chart:
     training = training.with_steps(training.get_steps())
     config = training.learning_rate
     last = training.get_steps()
+    warmup_steps = config.warmup_steps or 0
     named = (
         ("first step", 1),
-        ("end of warmup", config.warmup_steps),
-        ("middle of decay", (last + config.warmup_steps) // 2),
+        ("end of warmup", warmup_steps),
+        ("middle of decay", (last + warmup_steps) // 2),
         ("last step", last),
     )
     landmarks = tuple((name, step) for name, step in named if 1 <= step <= last)
@@ -79,7 +80,7 @@ def _count_layers(training: Training) -> int:
     model = training.model
     if model.is_described():
         return model.dimensions().layers
-    layers = model.config.num_hidden_layers if model.config else model.num_hidden_layers
+    layers = model.config.num_hidden_layers if model.config else None
     if layers is None and training.learning_rate.warmup is Warmup.LAYER_WISE:
         raise ClientError(
             "a layer-wise warmup depends on the number of layers; set training.model.config.num_hidden_layers"

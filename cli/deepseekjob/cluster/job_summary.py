@@ -167,6 +167,8 @@ def summarize_job(job: Json, pods: Iterable[Json] = ()) -> JobSummary:
         step=status.step or 0,
         total_steps=status.total_steps or planned_steps,
     )
+    if status.settings is None and "pretrained" in model:
+        fields["settings"] = "LoRA" if "lora" in training else "Full"
     return JobSummary(
         **fields,
         namespace=metadata["namespace"],

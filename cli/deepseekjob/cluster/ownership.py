@@ -162,7 +162,9 @@ def _owns_model(uids: Set[str], summaries: Sequence[RunSummary]) -> bool:
 def _exports_to_run(job: RunSummary) -> bool:
     match job.spec:
         case {"training": {"export": dict(export)}}:
-            return "path" not in export
+            return "path" not in export and export.get("format") != "Disabled"
+        case {"training": {"model": {"pretrained": _}}}:
+            return True
     return False
 
 

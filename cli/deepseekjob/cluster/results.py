@@ -100,7 +100,7 @@ def _download_export(
         files = _list_files(store, f"{export.prefix}/")
         if not any(file.name in LAST_EXPORT_FILES for file in files):
             raise ClientError(
-                f"{export.uri} has no complete model. It is exported after the last step if the job has"
+                f"{export.uri} has no complete model. It is exported after the last step of a fine-tune, or with"
                 " training.export; `kubectl deepseek checkpoints export` converts a checkpoint at any time"
             )
         return _download("the exported model", files, target)

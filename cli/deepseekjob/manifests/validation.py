@@ -162,6 +162,12 @@ def validate_job(job: Json, file: str, *, is_final: bool = True) -> list[str]:
         raise ClientError(f"{file}: spec is missing; see docs/reference/api.md")
     if size_error := find_size_error(spec) or limit_metadata(job["metadata"])[2]:
         raise ClientError(f"{file}: {size_error}")
+    match spec:
+        case {"training": {"lora": None}}:
+            raise ClientError(
+                f"{file}: spec.training.lora is empty, so Kubernetes would drop it and all weights would be trained;"
+                " write lora: {rank: 16}, or remove the line"
+            )
     try:
         parsed = parse_spec(job)
     except ValidationError as error:
@@ -222,13 +228,13 @@ def describe_memory(job: Json) -> str | None:
     if detail := find_model_size_error(resolved, spec.min_world_size):
         raise ClientError(detail)
     estimate = estimate_memory(resolved, spec.min_world_size, cpu=spec.accelerator is Accelerator.CPU)
-    if "Auto" not in (resolved.micro_batch_size, resolved.sequence_length):
+    if "Auto" not in (resolved.micro_batch_size, resolved.sequence_length, resolved.activation_checkpointing):
         return f"about {estimate}"
     return f"at least {estimate}; settings that are Auto will grow to use the available memory"
 
 
 def list_deepspeed_notes(job: Json) -> tuple[str, ...]:
-    """Return the notes about keys of an inline DeepSpeed configuration that have no effect or replace a field."""
+    """Return the notes about keys of an inline DeepSpeed configuration that have no effect."""
     config = (job["spec"].get("training") or {}).get("deepspeed")
     if not config:
         return ()

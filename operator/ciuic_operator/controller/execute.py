@@ -76,6 +76,7 @@ PROGRESS_FIELDS = (
     "problem",
     "step",
     "total_steps",
+    "settings",
     "records_per_epoch",
     "steps_per_epoch",
     "highest_step",

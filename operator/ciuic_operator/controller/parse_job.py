@@ -254,6 +254,8 @@ def _format_validation_error(error: ValidationError) -> str:
     """Format the first validation error as a message with the field, its value, the problem and the remedy."""
     first = error.errors(include_url=False)[0]
     more = f" (and {error.error_count() - 1} more)" if error.error_count() > 1 else ""
+    if first["type"] == "value_error":  # Our own validators state the remedy.
+        return f"{describe_invalid_field(first, 'spec')}{more}"
     action = "add" if first["type"] == "missing" else "change"
     return f"{describe_invalid_field(first, 'spec')}{more}; {action} it and apply the job again"
 

@@ -61,7 +61,15 @@ class ProfileWritten:
     name: str
 
 
-RankMessage = Union[CheckpointWritten, RankWarning, RollbackRequested, RestoreFailed, ProfileWritten]
+@dataclass(frozen=True)
+class SettingsResolved:
+    """Summarizes the built-in trainer's settings, including their defaults, for the job's status."""
+
+    rank: int
+    summary: str
+
+
+RankMessage = Union[CheckpointWritten, RankWarning, RollbackRequested, RestoreFailed, ProfileWritten, SettingsResolved]
 
 
 class Sender:

@@ -25,7 +25,9 @@ async def test_job_checkpoints_to_the_store_and_resumes_exactly(
     agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, run: CheckpointRepository, tmp_path: Path
 ) -> None:
     fields = {"steps": 4, "data": {"path": str(corpus.tokens(tmp_path, 257))}, "eval": {"everySteps": 0}}
-    training = Training.model_validate(fields | {"model": {"vocabSize": 16384}})  # A shard has two blocks.
+    training = Training.model_validate(
+        fields | {"model": {"preset": "Tiny", "config": {"vocab_size": 16384}}}
+    )  # A shard has two blocks.
     needed = estimate_memory(training, 2, cpu=True)
     settings: dict[str, Any] = {"command": (), "training": training.to_json(), "ranks_per_node": 2}
     settings |= {"store": s3.config(), "environment": s3.environment(), "checkpoint_every_steps": 2}

@@ -91,14 +91,6 @@ REFUSED: dict[str, tuple[Json, str]] = {
         job(accelerator="tpu"),
         'spec.accelerator: Unsupported value: "tpu": supported values: "nvidia", "ascend"',
     ),
-    "experts": (
-        job(training={"steps": 10, "model": {"nRoutedExperts": 9, "nGroup": 2}}),
-        "training.model.nRoutedExperts must be a multiple of nGroup; change one of the two",
-    ),
-    "zero expert groups": (
-        job(training={"steps": 10, "model": {"nGroup": 0}}),
-        "training.model.nGroup in body should be greater than or equal to 1",
-    ),
     "duplicate log rule names": (
         job(watchdog={"logRules": [{"name": "steps", "pattern": "a"}, {"name": "steps", "pattern": "b"}]}),
         "spec.watchdog.logRules[1]: Duplicate value",
@@ -371,7 +363,7 @@ RUN_FIELDS = {
     "nodes": 3,
     "ranksPerNode": 2,
     "accelerator": "nvidia",
-    "training.model.numHiddenLayers": 4,
+    "training.model.preset": "Tiny",
     "training.data.path": "/elsewhere",
     "training.sequenceLength": 128,
     "training.seed": 43,

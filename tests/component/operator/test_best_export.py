@@ -33,7 +33,7 @@ async def test_best_checkpoint_is_saved_and_exported(
     training = {
         "epochs": 1,
         "sequenceLength": 32,
-        "model": {"numHiddenLayers": 2},
+        "model": {"preset": "Tiny", "config": {"num_hidden_layers": 2}},
         "trackers": ["JsonStdout"],
         "data": {"path": str(tmp_path / "tokens")},
         "learningRate": {"warmupRatio": 0.1},

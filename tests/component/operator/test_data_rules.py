@@ -31,8 +31,6 @@ def job(training: Json, **spec: Any) -> Json:
 @pytest.mark.parametrize(
     ("training", "message"),
     [
-        ({"data": {"path": "s3://tokens/web"}}, "cache is required for training.data in S3"),
-        ({"data": {"sources": [CODE, WEB]}}, "cache is required for training.data in S3"),
         ({"data": {"path": "/elsewhere", "sources": [CODE]}}, "training.data.path has no effect when sources is set"),
         ({"data": {"sources": [{**CODE, "weight": 0}]}}, "training.data.sources needs a weight above 0"),
         ({"data": {"heldOutEvery": 1}}, "training.data.heldOutEvery 1 leaves no records for training"),

@@ -100,7 +100,7 @@ async def test_job_shrinks_and_grows_and_consumes_each_sample_once(
             training={
                 "steps": STEPS,
                 "data": {"path": str(tmp_path / "tokens")},
-                "model": {"numHiddenLayers": 2},
+                "model": {"preset": "Tiny", "config": {"num_hidden_layers": 2}},
                 "sequenceLength": 32,
                 "microBatchSize": 1,
                 "eval": {"everySteps": 5, "batches": 1},

@@ -52,7 +52,7 @@ class Run:
                 "seed": seed,
                 "trackers": ["JsonStdout"],
                 "data": {"path": str(data)},
-                "model": {"numHiddenLayers": 2},
+                "model": {"preset": "Tiny", "config": {"num_hidden_layers": 2}},
                 "sequenceLength": 32,
                 "accumulation": {"steps": 1},
                 "eval": {"everySteps": STEPS},

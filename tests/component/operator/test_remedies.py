@@ -77,7 +77,7 @@ VALUES: Json = {
     "training.accumulation.prometheus": [{"url": "http://other", "utilization": "a", "freeMemory": "b"}],
     "training.data.sources": [[{"path": "/other"}]],
     "training.linearPrecision": [{"fp32": ["lm_head"]}],
-    "training.model.vocabSize": [8192],
+    "training.model.config.vocab_size": [8192],
     "training.rankWeights.values": [[1, 2]],
     "training.trackers": [["JsonLines"]],
     "watchdog.exitCodeRules": [[{"codes": [3], "action": "Fail"}]],
@@ -176,7 +176,12 @@ async def test_corrected_job_trains_and_loses_no_checkpoint(s3: S3Server, job: L
 
     def apply(bucket: str, file: str, nodes: int = 1, steps: int = 10**6) -> None:
         data = {"path": str(tmp_path / file), "tokenizer": str(tokenizer), "onInvalid": "Skip"}
-        training = {"steps": steps, "sequenceLength": 128, "model": {"numHiddenLayers": 2}, "data": data}
+        training = {
+            "steps": steps,
+            "sequenceLength": 128,
+            "model": {"preset": "Tiny", "config": {"num_hidden_layers": 2}},
+            "data": data,
+        }
         store = {"path": f"s3://{bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
         training |= {"checkpointEverySteps": 10**6, "snapshots": {"everySteps": 10**6}}
         job.apply(

@@ -225,7 +225,7 @@ async def test_preempted_training_is_bit_identical(team: Team, tmp_path: Path) -
         "trackers": ["JsonStdout"],
         "steps": STEPS,
         "data": {"path": str(tmp_path / "tokens")},
-        "model": {"numHiddenLayers": 2},
+        "model": {"preset": "Tiny", "config": {"num_hidden_layers": 2}},
         "sequenceLength": 32,
         "accumulation": {"steps": 1},
     }

@@ -26,13 +26,17 @@ STAGES = [{"fromStep": 5, "factor": 1.5}, {"fromStep": 15, "factor": 0.5}]
 
 def training(data: Path, **changes: Any) -> dict[str, Any]:
     """Return a training spec that enables every stateful feature."""
-    return {
+    fields: dict[str, Any] = {
         "steps": FULL_STEPS,
         "data": {"path": str(data)},
         "accumulation": {"steps": 2, "mode": "ByStep", "stages": STAGES, "rateScaling": "SquareRoot"},
         "learningRate": {"warmup": "LayerWise", "reduceOnPlateau": PLATEAU},
         "eval": {"everySteps": 20, "batches": 2},
-    } | changes
+    }
+    if "model" in changes:  # Other small models do not get the defaults of the Tiny preset.
+        fields |= {"sequenceLength": 64, "microBatchSize": 4}
+        fields["learningRate"] |= {"peak": 6e-3, "warmupSteps": 10}
+    return fields | changes
 
 
 def install_shards(running: Job, checkpoint: CheckpointId, payloads: list[bytearray]) -> None:
@@ -82,5 +86,8 @@ def commit_snapshot(running: Job, checkpoint: CheckpointId, directory: Path) -> 
     run.commit(checkpoint, [Attempt(attempt=checkpoint.attempt)], 2)
 
 
-LIKE_V2_LITE: dict[str, object] = {"scoringFunc": "softmax", "qLoraRank": 0, "nGroup": 1, "topkGroup": 1}
+LIKE_V2_LITE: dict[str, object] = {
+    "preset": "Tiny",
+    "config": {"scoring_func": "softmax", "q_lora_rank": 0, "n_group": 1, "topk_group": 1},
+}
 """DeepSeek-V2-Lite is the only preset without query compression and expert groups."""

@@ -30,5 +30,6 @@ def describe_training(model: Path, data: Path, **changes: Any) -> dict[str, Any]
         "documentMasking": False,
         "auxLossCoefficient": 0,
         "learningRate": {"peak": 0.01, "warmupSteps": 1},
+        "weightDecay": 0.1,
         "eval": {"everySteps": 0},
     } | changes

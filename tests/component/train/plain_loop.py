@@ -41,7 +41,7 @@ def train_with_plain_loop(
     split = TokenSplit([LocalFiles(dataset)], Split.TRAIN, training.get_sequence_length())
     order = build_sample_order(split.sizes, training.seed, Mixture())
     batch_size = 2 * training.get_micro_batch_size() * training.get_micro_steps()
-    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0)
+    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.999), weight_decay=0)
     losses = []
     for step in range(steps):
         epoch, number = divmod(step, -(-len(split) // batch_size))
@@ -56,9 +56,9 @@ def train_with_plain_loop(
             loss = torch.nn.functional.cross_entropy(logits, labels[0, 1:], reduction="sum") / label_count
             loss.backward()  # type: ignore[no-untyped-call]
             losses[-1] += loss.item()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), training.gradient_clipping)
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         rates = training.learning_rate
-        optimizer.param_groups[0]["lr"] = compute_learning_rate(rates, step + 1, total_steps, rates.warmup_steps)
+        optimizer.param_groups[0]["lr"] = compute_learning_rate(rates, step + 1, total_steps, rates.warmup_steps or 0)
         optimizer.step()
         optimizer.zero_grad()
     return losses

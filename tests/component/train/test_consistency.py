@@ -97,7 +97,9 @@ def test_deterministic_training_is_reproducible(context: ForkServerContext, data
         "accumulation": {"steps": 1},
         "eval": {"everySteps": 0},
     }
-    fields = training(data, deterministic=True, model={"numExpertsPerTok": 4}, **short_run)
+    fields = training(
+        data, deterministic=True, model={"preset": "Tiny", "config": {"num_experts_per_tok": 4}}, **short_run
+    )
     runs = []
     for name in ("one", "other"):
         with job(context, tmp_path / name, fields, patch=with_two_threads) as running:

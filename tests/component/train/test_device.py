@@ -53,7 +53,9 @@ def choose_implementations() -> list[str | None]:
     from ciuic_trainer.model.build import build_transformers_config, choose_expert_implementation
 
     def choose(hidden_size: int) -> str | None:
-        config = build_transformers_config(Model(hidden_size=hidden_size), 64)
+        config = build_transformers_config(
+            Model.model_validate({"preset": "Tiny", "config": {"hidden_size": hidden_size}}), 64
+        )
         return choose_expert_implementation(config, torch.device("cpu"), torch.bfloat16)
 
     return [choose(64), choose(60)]

@@ -26,7 +26,11 @@ def compute_document_losses(scoring_func: ScoringFunc, separated: bool) -> list[
     from ciuic_trainer.model.document_mask import isolate_documents
 
     torch.manual_seed(1)
-    model = build_model(build_transformers_config(Model(scoring_func=scoring_func), 64))
+    model = build_model(
+        build_transformers_config(
+            Model.model_validate({"preset": "Tiny", "config": {"scoring_func": scoring_func}}), 64
+        )
+    )
     for parameter in model.parameters():
         torch.nn.init.normal_(parameter, std=0.2)
     if separated:

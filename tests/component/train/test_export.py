@@ -101,7 +101,7 @@ def test_model_is_read_from_the_manifest() -> None:
     fields = {
         "steps": 9,
         "sequenceLength": 32,
-        "model": {"numHiddenLayers": 2},
+        "model": {"preset": "Tiny", "config": {"num_hidden_layers": 2}},
         "data": {"sources": [{"path": "/a"}, {"path": "/b"}]},
     }
     training = Training.model_validate(fields)
@@ -217,7 +217,10 @@ for directory in pathlib.Path(sys.argv[1]).iterdir():
 @pytest.mark.suite("frameworks")
 def test_transformers_4_computes_the_same_logits(tmp_path: Path, data: Path) -> None:
     rope = {"rope_parameters": {"rope_type": "yarn", "factor": 4.0, "rope_theta": 50.0}}
-    models = {"deepseek_v3": Model(), "deepseek_v2": Model.model_validate({"scoringFunc": "softmax"})}
+    models = {
+        "deepseek_v3": Model(),
+        "deepseek_v2": Model.model_validate({"preset": "Tiny", "config": {"scoring_func": "softmax"}}),
+    }
     for name in ("llama", "mixtral", "qwen3_moe"):
         config = {
             "model_type": name,

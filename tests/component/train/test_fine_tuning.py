@@ -4,6 +4,8 @@ import gzip
 import json
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
@@ -15,6 +17,7 @@ from tokenizers import Tokenizer
 
 from ciuic import progress
 from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
+from ciuic_api.training.defaults import DEFAULTS, Kind
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import CACHE_ENV, StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
@@ -53,7 +56,7 @@ def finished(
 ) -> Iterator[tuple[Job, Attempt, StoreConfig]]:
     directory = tmp_path_factory.mktemp("fine-tuning")
     call(context, write_model, directory / "model")
-    overlong = json.dumps({"messages": make_messages("q" * 200, "lost")})
+    overlong = json.dumps({"messages": make_messages("q" * 200, "lost"), "thought": "unused"})
     (directory / "chat.jsonl").write_text(LINES + overlong)
     fields = {
         "epochs": 1.5,
@@ -84,8 +87,30 @@ def test_losses_match_a_plain_loop(context: ForkServerContext, finished: tuple[J
     template = get_template("llama3", markers=True)
     dataset = running.directory / "datasets/0"
     assert losses == pytest.approx(
-        call(context, train_with_plain_loop, running.training, template, dataset, 3, 3), abs=1e-5
+        call(context, train_with_plain_loop, running.resolved, template, dataset, 3, 3), abs=1e-5
     )
+
+
+def change_defaults() -> None:
+    DEFAULTS[Kind.FULL] |= {"epochs": 1, "learningRate.peak": 1e-3, "sequenceLength": 512}
+
+
+def test_model_and_data_are_enough_and_a_resumed_run_keeps_its_defaults(
+    context: ForkServerContext, tmp_path: Path
+) -> None:
+    call(context, write_model, tmp_path / "model")
+    (tmp_path / "chat.jsonl").write_text("\n".join(LINES.splitlines()[:8]))
+    data = {"path": str(tmp_path / "chat.jsonl"), "chatTemplate": TEMPLATE}
+    store = StoreConfig(bucket="", prefix="run", directory=str(tmp_path))
+    fields = {"model": {"pretrained": str(tmp_path / "model")}, "data": data}
+    with job(context, tmp_path / "job", fields, world_size=3, memory_every=3) as running:
+        first = start(running, 1, store)
+        assert first.wait() == (0, 0, 0), first.outputs()
+        resumed = start(running, 2, store, restore=CheckpointId(3, 1), patch=change_defaults)
+        assert resumed.wait() == (0, 0, 0), resumed.outputs()
+    assert "settings: Full, epochs 3, batch size 4, sequence length 2048, learning rate 2e-05" in resumed.output(0)
+    assert resumed.losses() == {step: first.losses()[step] for step in (4, 5, 6)}
+    assert (tmp_path / "run/export/config.json").exists()
 
 
 def test_log_shows_a_sample_with_its_loss_mask(finished: tuple[Job, Attempt, StoreConfig]) -> None:
@@ -93,9 +118,25 @@ def test_log_shows_a_sample_with_its_loss_mask(finished: tuple[Job, Attempt, Sto
     assert shown in finished[1].output(0)
 
 
-def test_overlong_records_are_reported(finished: tuple[Job, Attempt, StoreConfig]) -> None:
-    (warning,) = finished[1].records("warning")
+def test_unused_columns_and_overlong_records_are_reported(finished: tuple[Job, Attempt, StoreConfig]) -> None:
+    unused, warning = finished[1].records("warning")
+    assert unused["reason"] == "ColumnsUnused" and "'thought'" in unused["message"]
     assert warning["reason"] == "RecordsTooLong" and warning["message"].startswith("1 of 37 records are longer")
+
+
+def test_dry_run_predicts_the_run_without_weights(finished: tuple[Job, Attempt, StoreConfig], tmp_path: Path) -> None:
+    running, attempt, _ = finished
+    shutil.copytree(running.directory.parent / "model", tmp_path / "model", ignore=lambda *_: ["model.safetensors"])
+    training = running.training.to_json() | {"model": {"pretrained": "./model"}}
+    spec = {"accelerator": "cpu", "nodes": 1, "ranksPerNode": 2, "training": training}
+    body = json.dumps(
+        {"apiVersion": "ciuic.io/v1alpha1", "kind": "DeepSeekJob", "metadata": {"name": "a"}, "spec": spec}
+    )
+    command = [sys.executable, "-m", "ciuic_cli", "run", "--local", "--dry-run", "-f", "-"]
+    output = subprocess.check_output(command, input=body, text=True, cwd=tmp_path)
+    assert "The job needs" in output and f"Training takes {len(attempt.losses())} steps." in output
+    assert "[[b<|end|>]]" in output and "per epoch: 36, per step: 32" in output
+    assert all(warning["message"] in output for warning in attempt.records("warning"))
 
 
 def test_export_has_the_template_and_stops_after_an_answer(finished: tuple[Job, Attempt, StoreConfig]) -> None:
@@ -147,7 +188,7 @@ def open_data(
             super().enter(phase)
 
     progress.set_writer(Recorder(env.progress_file, 1))
-    fields = {"data": data, "model": {"pretrained": str(model), "vocabSize": VOCABULARY_SIZE} if model else {}}
+    fields = {"data": data, "model": {"pretrained": str(model)} if model else {}}
     try:
         opened = JobData(Training.model_validate(fields), model, env, lines.append)
     except ConfigurationError as error:
@@ -245,7 +286,7 @@ def test_data_that_was_tokenized_in_advance_must_fit_the_model(
     base = write_tokenizer(tmp_path / "base", None)
     instruct = write_tokenizer(tmp_path / "instruct", TEMPLATE)
     (tmp_path / "chat.jsonl").write_text(LINES)
-    (tmp_path / "text.txt").write_text(LINES)
+    (tmp_path / "text.txt").write_text("Some prose.\n")
     tokenize([tmp_path / "chat.jsonl"], tmp_path / "chat", Options(tokenizer=instruct))
     tokenize([tmp_path / "text.txt"], s3.bucket_path / "bytes", Options(vocabulary=257))
 

@@ -54,10 +54,13 @@ def train_with_peft(training: Training) -> tuple[list[float], int]:
         model = get_peft_model(model, LoraConfig(r=LORA["rank"], lora_alpha=LORA["alpha"], target_modules=layers))
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     groups = [
-        {"params": [parameter for parameter in trained if parameter.dim() > 1], "weight_decay": training.weight_decay},
+        {
+            "params": [parameter for parameter in trained if parameter.dim() > 1],
+            "weight_decay": training.weight_decay or 0.0,
+        },
         {"params": [parameter for parameter in trained if parameter.dim() == 1], "weight_decay": 0},
     ]
-    optimizer = torch.optim.AdamW(groups, betas=(0.9, 0.95))
+    optimizer = torch.optim.AdamW(groups, betas=(0.9, 0.999))
     split = TokenSplit([LocalFiles(Path(training.data.path))], Split.TRAIN, training.get_sequence_length())
     order = build_sample_order(split.sizes, training.seed, Mixture())
     losses = []
@@ -66,7 +69,7 @@ def train_with_peft(training: Training) -> tuple[list[float], int]:
         logits = model(input_ids=batch.model_inputs()["input_ids"]).logits
         loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), batch.labels.flatten())
         loss.backward()  # type: ignore[no-untyped-call]
-        torch.nn.utils.clip_grad_norm_(trained, training.gradient_clipping)
+        torch.nn.utils.clip_grad_norm_(trained, 1.0)
         for group in optimizer.param_groups:
             group["lr"] = training.compute_learning_rate(step + 1, 1)
         optimizer.step()
@@ -97,7 +100,7 @@ def finished(
 
 def test_losses_match_a_plain_peft_loop(context: ForkServerContext, finished: tuple[Job, Attempt]) -> None:
     running, attempt = finished
-    losses, trained = call(context, train_with_peft, running.training)
+    losses, trained = call(context, train_with_peft, running.resolved)
     assert list(attempt.losses().values()) == pytest.approx(losses, abs=1e-5)
     (start,) = attempt.records("start")
     assert start["trainable_parameters"] == trained <= running.training.count_trainable_parameters(start["parameters"])
@@ -204,7 +207,7 @@ def test_variant_matches_a_plain_loop_and_resumes(
         first = run(running)
         resumed = run(running, 2, MIDDLE)
     assert "chunked loss" in first.records("start")[0]["kernels"]
-    losses, trained = call(context, train_with_peft, running.training)
+    losses, trained = call(context, train_with_peft, running.resolved)
     assert list(first.losses().values()) == pytest.approx(losses, abs=1e-4)
     assert first.records("start")[0]["trainable_parameters"] == trained
     assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}

@@ -43,6 +43,6 @@ def test_losses_equal_those_of_sft_trainer(context: ForkServerContext, tmp_path:
         attempt = running.start(1)
         assert attempt.wait() == (0,), attempt.outputs()
     records = call(context, list_records_in_order, running.training, tmp_path / "datasets/0")
-    expected, _ = call(context, train_with_trl, running.training, records)
+    expected, _ = call(context, train_with_trl, running.resolved, records)
     print("trainer:", attempt.losses(), "SFTTrainer:", expected)
     assert list(attempt.losses().values()) == pytest.approx(expected, abs=1e-5)

@@ -27,7 +27,7 @@ SIZES = {
     "intermediate_size": 128,
 }
 MODELS: dict[str, dict[str, Any]] = {
-    "softmax": {"scoringFunc": "softmax"},
+    "softmax": {"preset": "Tiny", "config": {"scoring_func": "softmax"}},
     "softmax as in V2-Lite": LIKE_V2_LITE,
     "llama": {"config": {"model_type": "llama", "tie_word_embeddings": True, **SIZES}},
     "gemma3": {"config": {"model_type": "gemma3_text", **SIZES}},
@@ -42,7 +42,7 @@ MODELS: dict[str, dict[str, Any]] = {
 @MORE
 @pytest.mark.parametrize("name", MODELS)
 def test_model_trains_and_resumes_exactly(context: ForkServerContext, data: Path, tmp_path: Path, name: str) -> None:
-    balance = 0.003 if "scoringFunc" in MODELS[name] else None
+    balance = 0.003 if "preset" in MODELS[name] else None
     fields = training(data, model=MODELS[name], precision="bf16", auxLossCoefficient=balance, **SHORT_RUN)
     with job(context, tmp_path, fields, memory_every=MIDDLE) as running:
         attempt = running.start(1)
@@ -118,7 +118,7 @@ def test_training_starts_from_pretrained_weights(
 
 def test_oversized_model_is_rejected_before_it_is_built(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     fields = training(
-        data, model={"preset": "DeepSeek-V2-Lite", "vocabSize": 200_000}, sequenceLength=4096, **SHORT_RUN
+        data, model={"preset": "DeepSeek-V2-Lite", "config": {"vocab_size": 200_000}}, sequenceLength=4096, **SHORT_RUN
     )
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1)

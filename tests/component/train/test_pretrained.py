@@ -292,10 +292,15 @@ def test_expert_parallelism_shrinks_the_gathered_layer_of_any_model(tmp_path: Pa
 @pytest.mark.parametrize(
     ("stored", "model", "fields", "message"),
     [
-        ({}, {"hiddenSize": 64}, {}, "hidden_size is 16 in .* and 64 in training.model; remove it"),
+        ({}, {"config": {"hidden_size": 64}}, {}, "hidden_size is 16 in .* and 64 in training.model; remove it"),
         ({}, {}, {"expertParallel": 2}, "expertParallel is 2, but .* llama, which has no experts"),
         ({}, {}, {"auxLossCoefficient": 0.1}, "auxLossCoefficient applies only to deepseek_v2 and deepseek_v3"),
-        ({"vocab_size": 4_000_000}, {}, {}, "learningRate.peak is .*, which would destroy the weights"),
+        (
+            {"vocab_size": 4_000_000},
+            {},
+            {"learningRate": {"peak": 0.006}},
+            "learningRate.peak is .*, which would destroy the weights",
+        ),
         ({"quantization_config": {"quant_method": "awq"}}, {}, {}, "is quantized with awq, but only FP8"),
         ({"model_type": "vit"}, {}, {}, "'vit', for which transformers has no causal language model; choose another"),
         ({"model_type": "gemma3"}, {}, {}, "choose a text-only causal language model"),

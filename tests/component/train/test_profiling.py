@@ -23,23 +23,29 @@ from tests.component.train.jobs import training
 from tests.component.train.patches import print_state_bytes, with_logits_limit
 from tests.support.processes.ranks import Attempt, Job, job
 
-MODEL = {"hiddenSize": 384, "numHiddenLayers": 1, "intermediateSize": 2048}
+MODEL: dict[str, Any] = {
+    "preset": "Tiny",
+    "config": {"hidden_size": 384, "num_hidden_layers": 1, "intermediate_size": 2048},
+}
 """With 4 million parameters, the estimated tensors dominate the unmodeled overhead."""
 CHUNK_LOGITS = 2**21
 CASES: dict[str, dict[str, Any]] = {
     "stage 3": {"deepspeed": {"zero_optimization": {"stage": 3}}},
     "stage 2": {"deepspeed": {"zero_optimization": {"stage": 2}}},
     "chunked loss": {
-        "model": {**MODEL, "vocabSize": 8192, "intermediateSize": 256},
+        "model": MODEL | {"config": MODEL["config"] | {"vocab_size": 8192, "intermediate_size": 256}},
         "sequenceLength": 512,
     },
     "experts larger than a bucket": {
         "model": {
-            "hiddenSize": 384,
-            "numHiddenLayers": 1,
-            "firstKDenseReplace": 0,
-            "nRoutedExperts": 32,
-            "moeIntermediateSize": 640,
+            "preset": "Tiny",
+            "config": {
+                "hidden_size": 384,
+                "num_hidden_layers": 1,
+                "first_k_dense_replace": 0,
+                "n_routed_experts": 32,
+                "moe_intermediate_size": 640,
+            },
         },
         "sequenceLength": 16,
         "deepspeed": {"bf16": {"enabled": True}, "zero_optimization": {"stage": 3, "reduce_bucket_size": 5e5}},

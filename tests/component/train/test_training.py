@@ -65,7 +65,7 @@ def test_all_ranks_log_every_step_once(clean: tuple[Job, Attempt]) -> None:
 
 
 def test_learning_rate_is_the_schedule_times_all_factors(clean: tuple[Job, Attempt]) -> None:
-    plan = clean[0].training.learning_rate
+    plan = clean[0].resolved.learning_rate
     layers = 3
     warmups = [compute_warmup_steps(plan, group, layers) for group in group_layers(plan, layers)]
     reductions = {record["step"]: record["factor"] for record in clean[1].records("lr-reduced")}

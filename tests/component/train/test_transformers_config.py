@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 import torch
-from torch.utils.flop_counter import FlopCounterMode
 from transformers import AutoConfig, AutoModelForCausalLM, models
 from transformers.models.auto.configuration_auto import model_type_to_module_name
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
@@ -37,20 +36,6 @@ def test_deepseek_v3_matches_the_published_config() -> None:
     differing = {name for name in actual if actual[name] != published.get(name)}
     assert differing <= {"use_cache", "num_nextn_predict_layers", "initializer_range"}, differing
     assert actual["initializer_range"] == 0.006, "the preset uses the paper's initialization"
-
-
-@pytest.mark.parametrize("fields", [{"scoringFunc": "sigmoid"}, {"scoringFunc": "softmax"}, LIKE_V2_LITE])
-def test_flops_match_the_pytorch_counter(fields: dict[str, object]) -> None:
-    samples = 2
-    length = 96
-    model = Model.model_validate(fields)
-    config = build_transformers_config(model, length)
-    config._attn_implementation = config._experts_implementation = "eager"  # The counter sees all eager matmuls.
-    built = AutoModelForCausalLM.from_config(config)
-    with FlopCounterMode(display=False) as counter:
-        built(input_ids=torch.ones(samples, length, dtype=torch.int64)).logits.sum().backward()
-    counted = counter.get_total_flops() / (samples * length)
-    assert model.architecture().flops_per_token(length) == pytest.approx(counted, rel=0.02)
 
 
 @pytest.mark.parametrize(
@@ -167,8 +152,8 @@ def test_unusable_overrides_are_rejected_by_name(
 
 def test_routing_must_match_the_pretrained_model(tmp_path: Path) -> None:
     build_transformers_config(Model.model_validate(LIKE_V2_LITE), 64).save_pretrained(tmp_path)
-    model = Model.model_validate(LIKE_V2_LITE | {"scoringFunc": "sigmoid", "pretrained": str(tmp_path)})
-    with pytest.raises(ConfigurationError, match=r"training.model.scoringFunc is sigmoid, .* has deepseek_v2"):
+    model = Model.model_validate({"preset": "Tiny", "pretrained": str(tmp_path)})
+    with pytest.raises(ConfigurationError, match=r"model_type is deepseek_v2 in .* and deepseek_v3 in training.model"):
         build_transformers_config(model, 64, tmp_path)
 
 

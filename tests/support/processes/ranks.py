@@ -153,6 +153,10 @@ class Job:
     """The default patch for attempts that do not specify one."""
     started: list[Attempt] = field(default_factory=list)
 
+    @property
+    def resolved(self) -> Training:
+        return self.training.resolve(self.world_size)
+
     def start(
         self, number: int, restore: CheckpointId | None = None, patch: Patch | None = None, **env: Any
     ) -> Attempt:

@@ -23,8 +23,12 @@ EXAMPLE = ROOT / "deploy/examples/pretrain.yaml"
 
 def training(**rate: Any) -> Training:
     return Training.model_validate(
-        {"steps": 100, "model": {"numHiddenLayers": 4}, "learningRate": {"peak": 1.0, **rate}}
-    )
+        {
+            "steps": 100,
+            "model": {"preset": "Tiny", "config": {"num_hidden_layers": 4}},
+            "learningRate": {"peak": 1.0, **rate},
+        }
+    ).resolve(1)
 
 
 def job_file(tmp_path: Path, *trainings: dict[str, Any] | None) -> str:
@@ -55,7 +59,9 @@ def test_plateau_minimum_is_plotted() -> None:
 
 @pytest.mark.parametrize(("steps", "warmup"), [(1, 0), (1, 10), (2, 1), (10**9, 10**9)])
 def test_extreme_step_counts_can_be_plotted(steps: int, warmup: int) -> None:
-    chart = build_chart(Training.model_validate({"steps": steps, "learningRate": {"warmupSteps": warmup}}), points=240)
+    chart = build_chart(
+        Training.model_validate({"steps": steps, "learningRate": {"warmupSteps": warmup}}).resolve(1), points=240
+    )
     assert chart.steps[0] == 1 and chart.steps[-1] == steps
     assert render_terminal(chart, 60, 10).plain
 

@@ -74,8 +74,10 @@ def test_memory_estimate_with_auto_is_a_lower_bound() -> None:
 def test_out_of_range_values_skip_the_estimate_and_fail_lr() -> None:
     """`run -f` leaves range errors to the API server, but `lr` has to report them itself."""
     assert describe_memory(JOB) is not None and describe_memory(make_job(nodes=0)) is None
-    with pytest.raises(ClientError, match=r"training\.model\.numHiddenLayers must be from 1 to 512"):
-        resolve_training(make_job(training={"steps": 10, "model": {"numHiddenLayers": 0}}))
+    with pytest.raises(ClientError, match=r"training\.model\.config\.num_hidden_layers must be from 1 to 512"):
+        resolve_training(
+            make_job(training={"steps": 10, "model": {"preset": "Tiny", "config": {"num_hidden_layers": 999}}})
+        )
 
 
 def test_model_that_is_too_large_is_rejected() -> None:
@@ -176,13 +178,13 @@ def test_all_errors_are_reported_together() -> None:
     ("spec", "warning"),
     [
         (
-            {"training": {"steps": 1, "model": {"hidenSize": 8}}},
-            "spec.training.model.hidenSize is an unknown field; did you mean hiddenSize?",
+            {"training": {"steps": 1, "model": {"biasUpdatRate": 8}}},
+            "spec.training.model.biasUpdatRate is an unknown field; did you mean biasUpdateRate?",
         ),
         ({"node": 2}, "spec.node is an unknown field; did you mean nodes?"),
         (
-            {"training": {"steps": 1, "model": {"hidden_size": 8}}},
-            "spec.training.model.hidden_size is an unknown field; did you mean hiddenSize?",
+            {"training": {"steps": 1, "model": {"bias_update_rate": 8}}},
+            "spec.training.model.bias_update_rate is an unknown field; did you mean biasUpdateRate?",
         ),
         ({"runPolicy": {"zzz": 1}}, "spec.runPolicy.zzz is an unknown field"),
         ({"gpus": 8}, "spec.gpus is an unknown field; set the number of GPUs of each pod in spec.ranksPerNode"),

@@ -64,7 +64,7 @@ def test_learning_rate_scales_with_accumulation(scaling: str, factor: float) -> 
 
 def test_plotted_schedule_matches_the_trainer() -> None:
     fields = {"mode": "ByStep", "stages": [{"fromStep": 50, "factor": 4}], "rateScaling": "SquareRoot"}
-    training = Training.model_validate({"steps": 100, "accumulation": {"steps": 2, **fields}})
+    training = Training.model_validate({"steps": 100, "accumulation": {"steps": 2, **fields}}).resolve(1)
     schedule = build_chart(training, points=100)
     for step, factor in ((50, 1), (51, 2)):
         assert schedule.rates_at(step)[0] == compute_learning_rate(training.learning_rate, step, 100, 10) * factor

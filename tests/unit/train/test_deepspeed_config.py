@@ -42,9 +42,9 @@ def test_auto_takes_the_values_of_the_job() -> None:
         "precision": "fp16",
         "weightDecay": 0.02,
         "adam": {"beta2": 0.99},
-        "learningRate": {"peak": 1e-5, "warmupSteps": 7, "schedule": "Constant"},
+        "learningRate": {"peak": 1e-5, "warmupSteps": 7, "schedule": "Constant", "minRatio": 0},
     }
-    assert resolve(AUTO_STAGE_3, **fields) == parse(AUTO_STAGE_3, **fields)
+    assert resolve(AUTO_STAGE_3, **fields).to_json() | {"deepspeed": {}} == resolve({}, **fields).to_json()
 
 
 def test_auto_sizes_follow_the_hidden_size() -> None:
@@ -67,7 +67,7 @@ def test_every_spelling_of_deepspeed_accepts_auto_as_the_default() -> None:
             assert resolve(config).deepspeed_config().settings == Settings(), config
 
 
-def test_explicit_values_replace_fields_with_a_note() -> None:
+def test_explicit_values_come_before_the_defaults() -> None:
     params = {"lr": 2e-5, "betas": [0.8, 0.999], "eps": 1e-6, "weight_decay": 0}
     scheduler = {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 20, "warmup_max_lr": "auto"}}
     training = resolve(
@@ -77,7 +77,30 @@ def test_explicit_values_replace_fields_with_a_note() -> None:
     assert (training.weight_decay, training.gradient_clipping) == (0, 0)
     assert (training.learning_rate.peak, training.learning_rate.warmup_steps) == (2e-5, 20)
     assert training.compute_learning_rate(62, 20) == pytest.approx(1e-5)
-    assert "optimizer.params.lr is 2e-05 and replaces training.learningRate.peak." in training.deepspeed_config().notes
+
+
+@pytest.mark.parametrize(
+    ("config", "path", "same", "other"),
+    [
+        ({"optimizer": {"params": {"lr": 0.001}}}, "learningRate.peak", 0.001, 1e-5),
+        ({"optimizer": {"params": {"betas": [0.9, 0.99]}}}, "adam.beta2", 0.99, 0.95),
+        ({"optimizer": {"params": {"weight_decay": 0}}}, "weightDecay", 0, 0.1),
+        ({"train_micro_batch_size_per_gpu": 2}, "microBatchSize", 2, 4),
+        ({"gradient_accumulation_steps": 2}, "accumulation.steps", 2, 1),
+        ({"gradient_clipping": 1}, "gradientClipping", 1, 0),
+        ({"scheduler": {"type": "WarmupLR"}}, "learningRate.schedule", "Constant", "Cosine"),
+        ({"scheduler": {"type": "WarmupDecayLR"}}, "learningRate.minRatio", 0, 0.1),
+        ({"bf16": {"enabled": True}}, "precision", "bf16", "fp32"),
+    ],
+)
+def test_two_values_for_one_setting_are_refused(config: dict[str, Any], path: str, same: Any, other: Any) -> None:
+    def find_error(value: Any) -> str:
+        for key in reversed(path.split(".")):
+            value = {key: value}
+        return find_deepspeed_error(parse(config, **value), RANKS) or ""
+
+    assert not find_error(same)
+    assert next(iter(config)) in find_error(other) and f"but training.{path} is {other}" in find_error(other)
 
 
 @pytest.mark.parametrize(
@@ -99,7 +122,6 @@ def test_batch_sizes_are_derived_from_each_other(config: dict[str, Any], fields:
 @pytest.mark.parametrize(
     ("config", "requested", "expected"),
     [
-        ({"bf16": {"enabled": True}}, "fp32", "bf16"),
         ({"bfloat16": {"enabled": True}}, "Auto", "bf16"),
         ({"bf16": {"enabled": True}}, "fp8", "fp8"),
         ({"fp16": {"enabled": True}}, "Auto", "fp16"),
@@ -128,7 +150,7 @@ def test_keys_without_effect_are_noted() -> None:
         ({"train_batch_size": 60}, {}, "train_batch_size is 60, but 7 samples x 1 micro-steps x 8 ranks is 56"),
         (
             AUTO_STAGE_3 | {"train_batch_size": 64},
-            {"accumulation": {"steps": 4}},
+            {"microBatchSize": 4, "accumulation": {"steps": 4}},
             "train_batch_size is 64, but 4 samples x 4",
         ),
         ({"gradient_cliping": 1}, {}, "gradient_cliping is unknown (did you mean gradient_clipping?)"),

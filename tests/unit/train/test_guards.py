@@ -72,7 +72,7 @@ def test_spikes_can_be_turned_off() -> None:
 def test_normal_noise_is_not_a_spike() -> None:
     """A healthy run has a noisy, falling loss and log-normal gradient norms."""
     rng = random.Random(1)
-    config = Guards()
+    config = Guards(spike_sigma=6)
     state = GuardState()
     bad = 0
     for step in range(1, 1501):

@@ -15,7 +15,7 @@ def test_intervals_in_epochs_do_not_drift() -> None:
 
 @pytest.mark.parametrize(("ratio", "expected"), [(None, 10), (0, 0), (0.07, 7), (0.001, 1)])
 def test_warmup_ratio_is_converted_to_steps(ratio: float | None, expected: int) -> None:
-    training = Training.model_validate({"epochs": 1, "learningRate": {"warmupRatio": ratio}})
+    training = Training.model_validate({"epochs": 1, "learningRate": {"warmupRatio": ratio}}).resolve(1)
     assert training.with_steps(100).learning_rate.warmup_steps == expected
 
 

@@ -19,7 +19,9 @@ STEPS = 110
 
 
 def config(**fields: Any) -> LearningRate:
-    return LearningRate.model_validate({"peak": 1.0, "warmupSteps": 10, "minRatio": 0.1, **fields})
+    return LearningRate.model_validate(
+        {"peak": 1.0, "warmupSteps": 10, "minRatio": 0.1, "schedule": "Cosine", **fields}
+    )
 
 
 @pytest.mark.parametrize(
@@ -154,5 +156,5 @@ def test_disabled_reduce_on_plateau_keeps_no_state() -> None:
     ],
 )
 def test_recipe_schedules(fields: dict[str, object], rates: dict[int, float]) -> None:
-    schedule = LearningRate.model_validate({"peak": 1, **fields})
+    schedule = LearningRate.model_validate({"peak": 1, "minRatio": 0.1, **fields})
     assert {step: compute_learning_rate(schedule, step, 100, warmup=10) for step in rates} == pytest.approx(rates)

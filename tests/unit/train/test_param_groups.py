@@ -44,7 +44,7 @@ def collect_warmup_steps() -> dict[str, float]:
         parameter.ds_shape = parameter.shape  # type: ignore[attr-defined]
     rate = {"peak": 0.001, "warmupRatio": 0.3, "warmup": "LayerWise"}
     names_by_id = {id(parameter): name for name, parameter in model.named_parameters()}
-    training = Training.model_validate({"epochs": 1, "learningRate": rate})
+    training = Training.model_validate({"epochs": 1, "learningRate": rate}).resolve(1)
     engine: Any = SimpleNamespace(param_groups=build_parameter_groups(model, training))
     set_learning_rates(engine, training.with_steps(100), 1, 1.0)
     return {

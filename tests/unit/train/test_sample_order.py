@@ -79,8 +79,10 @@ def test_epochs_are_converted_to_steps(
     [({}, 10), ({"learningRate": {"warmupSteps": 0}, "deepspeed": {"scheduler": {"type": "WarmupLR"}}}, 3)],
 )
 def test_a_run_that_ends_during_the_warmup_is_reported(fields: dict[str, Any], shortest: int) -> None:
-    assert describe_short_run(Training.model_validate(fields | {"steps": shortest})) is None
-    assert "may learn little" in str(describe_short_run(Training.model_validate(fields | {"steps": shortest - 1})))
+    assert describe_short_run(Training.model_validate(fields | {"steps": shortest}).resolve(1)) is None
+    assert "may learn little" in str(
+        describe_short_run(Training.model_validate(fields | {"steps": shortest - 1}).resolve(1))
+    )
 
 
 @pytest.mark.parametrize(("records", "sizes"), [(100, [32, 32, 32, 4]), (64, [32, 32]), (5, [5])])

@@ -200,7 +200,7 @@ def read_lora(manifest: Manifest) -> Lora | None:
 def _decode_model(stored: dict[str, Any]) -> Model:
     if "config" in stored or "pretrained" in stored:
         return Model(config=stored.get("config"), pretrained=stored.get("pretrained"), revision=stored.get("revision"))
-    return Model(**stored | {"q_lora_rank": stored["q_lora_rank"] or 0})
+    return Model.model_validate({"preset": "Tiny", "config": stored})
 
 
 def _parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:

@@ -1,6 +1,7 @@
 """Opens token datasets from a directory in the pod, or from S3 through the node's disk cache."""
 
 import os
+import tempfile
 import threading
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -39,7 +40,7 @@ def require_compatible_sources(sources: Sequence[TokenFiles], model: Model) -> N
                 )
         elif files.manifest.vocabulary_size > vocabulary_size:
             raise ConfigurationError(
-                f"training.model.vocabSize is {vocabulary_size}, but the tokens of {files.name} need"
+                f"the vocab_size of training.model is {vocabulary_size}, but the tokens of {files.name} need"
                 f" {files.manifest.vocabulary_size}; raise it"
             )
         if files.manifest.tokenizer_crc32 != first.manifest.tokenizer_crc32:
@@ -69,9 +70,7 @@ def open_dataset(path: str, env: RankEnv) -> TokenFiles | None:
     content = folder.read_optional(MANIFEST)
     if not content:
         return None
-    if CACHE_ENV not in os.environ:
-        raise ConfigurationError(f"{FIELD}: {path} needs a cache on the node's disk; set spec.cache")
-    cache = ShardCache(Path(os.environ[CACHE_ENV], "ciuic-tokens"), env.cache_bytes)
+    cache = ShardCache(Path(os.environ.get(CACHE_ENV) or tempfile.gettempdir(), "ciuic-tokens"), env.cache_bytes)
     return RemoteFiles(folder, parse_manifest(content, f"{folder.url}/{MANIFEST}"), cache)
 
 

@@ -37,18 +37,20 @@ GATHER_ELEMENTS = 2**25
 
 
 class CompletionExport:
-    """Performs `training.export`, or does nothing if it is not set."""
+    """Performs `training.export`, or does nothing if the job has no export."""
 
     def __init__(self, training: Training, pretrained: Pretrained | None, data: JobData, env: RankEnv) -> None:
         self._training = training
         self._pretrained = pretrained
         self._data = data
         self._env = env
-        self.claim = (env.job, training.export.location) if training.export else None
+        # A standalone run has no store for the default export.
+        self._export = training.get_export() if training.export or env.store else None
+        self.claim = (env.job, self._export.location) if self._export else None
 
     def check_destination(self, restored: RunMetadata | None) -> None:
         """Check the destination before training, unless the restored run has done so. Raises ConfigurationError."""
-        if export := self._training.export:
+        if export := self._export:
             config = {}
             if self._pretrained is not None:
                 config = read_stored_config(self._pretrained.spec.pretrained, self._pretrained.directory)
@@ -59,7 +61,7 @@ class CompletionExport:
 
     def run(self, engine: Engine, step: int, device: Device, log: Log) -> None:
         """Write the model. All ranks must call this. Raises ConfigurationError if the destination cannot be written."""
-        export = self._training.export
+        export = self._export
         pretrained = self._pretrained
         if export is None:
             return

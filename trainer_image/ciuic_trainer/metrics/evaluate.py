@@ -32,9 +32,10 @@ class Evaluation:
     def __init__(self, split: TokenSplit, training: Training, env: RankEnv, device: Device):
         micro_batch = training.get_micro_batch_size()
         weights = (1,) * len(split.sizes)
-        samples = training.eval.batches * micro_batch * env.full_world_size
+        samples = micro_batch * env.full_world_size
         if split.records:  # A micro-batch may have only one short record.
             samples *= training.get_micro_steps()
+        samples = training.eval.batches * training.limit_batch(samples)
         if training.eval.full or (split.records and samples >= len(split)):
             # With the sizes as weights, one round of the mixture has each sample exactly once.
             weights = tuple(max(1, sum(sizes)) for sizes in split.sizes)

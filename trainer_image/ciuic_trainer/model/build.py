@@ -40,7 +40,7 @@ def build_transformers_config(model: Model, sequence_length: int, pretrained: Pa
     """
     if pretrained is not None:
         return _check_sequence_length(load_pretrained_config(model, pretrained), sequence_length)
-    if model.config is None:
+    if model.config is None or model.preset:
         config = _deepseek_config(model.architecture(), sequence_length)
         config.initializer_range = INITIALIZER_RANGES[model.preset or Preset.TINY]
         return config

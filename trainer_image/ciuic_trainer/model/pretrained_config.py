@@ -159,8 +159,8 @@ def is_built_in(model_type: str) -> bool:
 
 
 def get_overrides(model: Model) -> dict[str, Any]:
-    """Return the fields that are set in `training.model.config`."""
-    if model.config is None:
+    """Return the fields that are set in `training.model.config`, unless they are the sizes of a preset."""
+    if model.config is None or model.preset:
         return {}
     return model.config.model_dump(exclude_unset=True)
 
@@ -228,15 +228,9 @@ def _find_config_class(model: Model, stored: dict[str, Any], directory: Path) ->
 def _require_same_architecture(model: Model, config: Any) -> None:
     """Raise ConfigurationError if the model type or sizes that the job states differ from the pretrained `config`."""
     expected = {name: value for name, value in get_overrides(model).items() if name in REQUIRED_CONFIG_FIELDS}
-    architecture = model.architecture()
-    if (model.preset or model.scoring_func) and config.model_type != MODEL_TYPES[architecture.scoring_func]:
-        raise ConfigurationError(
-            f"training.model.scoringFunc is {architecture.scoring_func}, which requires model_type"
-            f" {MODEL_TYPES[architecture.scoring_func]}, but {model.pretrained}/{CONFIG} has {config.model_type};"
-            " remove scoringFunc and preset"
-        )
-    sizes = encode_sizes(architecture)
-    expected |= {name: size for name, size in sizes.items() if model.preset or getattr(model, name) is not None}
+    if model.preset:
+        architecture = model.architecture()
+        expected = {"model_type": MODEL_TYPES[architecture.scoring_func], **encode_sizes(architecture)}
     for name, value in expected.items():
         actual = getattr(config, name, "not set")
         if actual != value:

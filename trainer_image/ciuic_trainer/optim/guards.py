@@ -20,6 +20,7 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from ciuic_api.training.defaults import SPIKE_SIGMA
 from ciuic_api.training.spec import Guards
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Rollback
@@ -230,7 +231,7 @@ def apply_rollbacks(state: GuardState, skips: Sequence[Skip], step: int) -> Guar
 def is_normal_loss(config: Guards, state: GuardState, loss: float) -> bool:
     """Return whether a loss is within the spike threshold of the losses recorded before the latest bad steps."""
     before = state.losses[: -state.consecutive_bad_steps]
-    return bool(before) and loss <= _spike_threshold(config.spike_sigma, before)
+    return bool(before) and loss <= _spike_threshold(config.spike_sigma or SPIKE_SIGMA, before)
 
 
 def reset_spike_baseline(state: GuardState) -> GuardState:

@@ -122,7 +122,7 @@ def resolve_model(training: Training, pretrained: Pretrained) -> Training:
     if training.lora or training.freeze:
         updates["model"] = model.with_counts(parameters, plan_trainable_parameters(built, training))
     if training.aux_loss_coefficient is None and spec.preset is None and config.model_type in MODEL_TYPES.values():
-        updates["aux_loss_coefficient"] = getattr(config, "aux_loss_alpha", None)
+        updates["aux_loss_coefficient"] = getattr(config, "aux_loss_alpha", None) or 0.0
     return training.model_copy(update=updates)
 
 
@@ -131,7 +131,8 @@ def resolve_new_model(training: Training) -> Training:
 
     Raises ConfigurationError.
     """
-    if training.model.config is None:
+    if training.model.get_preset():
+        _check_learning_rate(training, training.model)
         return training
     length = 1 if training.sequence_length == "Auto" else training.get_sequence_length()
     with torch.device("meta"):
@@ -143,13 +144,11 @@ def resolve_new_model(training: Training) -> Training:
 
 def _describe_deepseek(spec: Model, config: Any, parameters: int) -> Model | None:
     """Describe a model by the sizes of a preset, which makes estimates exact. Return None if no sizes match it."""
-    scoring = next((scoring for scoring, model_type in MODEL_TYPES.items() if model_type == config.model_type), None)
-    if scoring is None:
+    try:
+        model = spec.with_stored_config({name: getattr(config, name, None) for name in ("model_type", *SIZES)})
+    except ValueError:
         return None
-    sizes = {name: getattr(config, name, None) for name in SIZES}
-    sizes |= {name: sizes[name] or default for name, default in (("q_lora_rank", 0), ("n_group", 1), ("topk_group", 1))}
-    model = spec.model_copy(update=sizes | {"scoring_func": scoring, "config": None})
-    if model.architecture().parameters() != parameters:
+    if model.preset is None or model.architecture().parameters() != parameters:
         return None
     return model
 
@@ -157,7 +156,7 @@ def _describe_deepseek(spec: Model, config: Any, parameters: int) -> Model | Non
 def _describe_other(spec: Model, config: Any, parameters: int) -> Model:
     aliased = {name: getattr(config, name, None) for name in (*REQUIRED_CONFIG_FIELDS, *config.attribute_map)}
     fields = TransformersConfig.model_validate(config.to_dict() | aliased)
-    return spec.model_copy(update={"config": fields}).with_counts(parameters)
+    return spec.model_copy(update={"preset": None, "config": fields}).with_counts(parameters)
 
 
 def _check_settings(training: Training, model: Model, built: Any) -> None:
@@ -184,7 +183,7 @@ def _check_settings(training: Training, model: Model, built: Any) -> None:
 
 
 def _check_learning_rate(training: Training, model: Model) -> None:
-    peak = training.learning_rate.peak
+    peak = training.resolve(1).learning_rate.get_peak()
     if peak > MAX_PEAK_LEARNING_RATE and model.dimensions().parameters > LARGE_MODEL_PARAMETERS:
         raise ConfigurationError(
             f"training.learningRate.peak is {peak:g}, which would destroy the weights of a model of this size;"

@@ -110,6 +110,7 @@ export function renderJob(data) {
   const runtime = job.started && (job.completion_time ? toSeconds(job.completion_time) - toSeconds(job.started) : age(job.started));
   const facts = [
     job.model,
+    job.settings,
     job.data.join(", "),
     t("shape", { count: job.nodes, ranks: t("rankCount", { count: integer(job.nodes * job.ranks_per_node) }) }),
     job.attempt > 0 && t("attempt", job),

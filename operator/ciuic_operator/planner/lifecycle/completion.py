@@ -245,7 +245,7 @@ def _find_success(world: World) -> Success | None:
     if status.success is not None and status.success.uploaded_at is not None:
         return status.success
     # Only a successful exit shows that the export is complete.
-    exports = world.job.spec.training is not None and world.job.spec.training.export is not None
+    exports = world.job.spec.training is not None and world.job.spec.training.get_export() is not None
     is_result_safe = not exports and 0 < (world.total_steps or 0) <= _get_committed_step(world)
     if is_result_safe and _has_failed_during_shutdown(world):
         return Success(at=now, uploaded_at=now, message="Training finished and the final checkpoint is in the store.")

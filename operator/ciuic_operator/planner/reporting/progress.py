@@ -102,6 +102,8 @@ def _update_steps(world: World, status: JobStatus) -> JobStatus:
         floor = 0 if _reveals_first_step(world) else status.highest_step
         status = update_status(status, highest_step=max(floor, world.completed_step))
     leader = find_ray_leader(world.attempt_reports) or world.get_leader_report(status.attempt)
+    if leader is not None and leader.settings:
+        status = update_status(status, settings=leader.settings)
     if leader is None or leader.metrics is None or not status.ranks_started:
         return status
     status = _update_measurements(status, leader.metrics)

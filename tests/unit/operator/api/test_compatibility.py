@@ -28,7 +28,7 @@ def test_mutable_settings_do_not_change_the_key() -> None:
 def test_difference_names_the_setting_and_both_values() -> None:
     assert describe_key_difference(make_key(seed=43), DEFAULT_KEY) == "seed is 43 in the checkpoint and 42 in this job"
     assert (
-        describe_key_difference(make_key(model={"numHiddenLayers": 4}), DEFAULT_KEY)
+        describe_key_difference(make_key(model={"preset": "Tiny", "config": {"num_hidden_layers": 4}}), DEFAULT_KEY)
         == "model.num_hidden_layers is 4 in the checkpoint and 3 in this job"
     )
 
@@ -50,7 +50,10 @@ def test_null_is_a_value_in_config_json() -> None:
 
 def test_many_differences_are_counted() -> None:
     message = describe_key_difference(
-        make_key(seed=1, model={"numHiddenLayers": 4, "hiddenSize": 128, "vocabSize": 512}), DEFAULT_KEY
+        make_key(
+            seed=1, model={"preset": "Tiny", "config": {"num_hidden_layers": 4, "hidden_size": 128, "vocab_size": 512}}
+        ),
+        DEFAULT_KEY,
     )
     assert message.count(" in the checkpoint and ") == 3 and message.endswith("; and 1 more")
 
@@ -75,7 +78,7 @@ def test_new_model_field_with_a_default_does_not_change_the_key() -> None:
 def test_every_architecture_field_changes_the_key(name: str) -> None:
     default = getattr(Model().architecture(), name)
     value = ScoringFunc.SOFTMAX if default is ScoringFunc.SIGMOID else default * 2
-    assert describe_key_difference(make_key(model={name: value}), DEFAULT_KEY)
+    assert describe_key_difference(make_key(model={"preset": "Tiny", "config": {name: value}}), DEFAULT_KEY)
 
 
 def test_unsupported_key_version_is_reported() -> None:

@@ -27,7 +27,7 @@ def test_training_settings_are_compared_except_for_the_length() -> None:
     assert spec.training is not None
     changed = spec.model_copy(update={"training": spec.training.model_copy(update={"steps": 7, "weight_decay": 0.25})})
     (difference,) = describe_differences(build_fingerprint(spec, None), build_fingerprint(changed, None))
-    assert difference.startswith("training.weightDecay: ") and difference.endswith("is now `0.25`")
+    assert difference.startswith("training.weightDecay: ") and difference.endswith("`0.25` was added")
 
 
 def test_field_that_the_stored_fingerprint_lacks_is_equal() -> None:

@@ -79,11 +79,8 @@ def node_selector_terms(count: int) -> Json:
         ),
         (export_to("/models-new", nfs={"server": "a", "path": "/"}), "which is not on a persistent volume"),
         (export_best(), "heldOutEvery 0 leaves no records for evaluation"),
-        (
-            {"training": {"steps": 1, "model": {"pretrained": "/m"}, "data": {"path": "/d"}}},
-            "sequenceLength is required",
-        ),
-        (model(hiddenSize=4096), "training.data is required"),
+        ({"training": {"steps": 1, "expertParallel": 3}}, "does not divide the 8 routed experts"),
+        (model(preset="Tiny", config={"hidden_size": 4096}), "training.data is required"),
         ({"watchdog": {"logRules": [{"name": "r", "pattern": "a{,99999999999}"}]}}, "not a valid RE2 pattern"),
     ],
 )
@@ -103,13 +100,11 @@ def test_operator_and_cli_reject_the_spec(spec: Json, message: str) -> None:
         trainer(resources={"limits": {"cpu": 0.5, "memory": 1e9}, "requests": None}),
         trainer(readinessProbe={"httpGet": {"port": 80}}, livenessProbe={"exec": {"command": ["true"]}}),
         pod_spec(volumes=[{"name": "scratch", "emptyDir": {"sizeLimit": 1000}}]),
-        model(numHiddenLayers=6),
+        model(preset="Tiny", config={"num_hidden_layers": 6}),
         export_best(eval={"path": "/validation"}),
         export_to("/models/new", persistentVolumeClaim={"claimName": "models"}),
         {
             "training": {
-                "steps": 1,
-                "sequenceLength": 512,
                 "model": {"pretrained": "org/model"},
                 "data": {"path": "/data"},
             }
@@ -164,3 +159,9 @@ def test_new_default_image_applies_only_after_resuming() -> None:
     suspended = parse(make_job(image=None, status=started | {"state": "Suspended"}), "default:2").job
     resumed = planner.plan(world(suspended)).status.to_json()
     assert parse(make_job(image=None, status=resumed), "default:2").job.spec.image == "default:2"
+
+
+def test_plugin_refuses_an_empty_lora() -> None:
+    training = {"model": {"pretrained": "org/model"}, "data": {"path": "/data"}, "lora": None}
+    with pytest.raises(ClientError, match="lora is empty"):
+        job_files.validate_job(make_job(training=training), "job.yaml")

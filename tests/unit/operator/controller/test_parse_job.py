@@ -148,7 +148,10 @@ def test_watchdog_is_enabled_by_label_or_spec(label: str | None, block: bool, on
         ({"nodes": "many"}, ["spec.nodes", "'many'", "integer", "apply the job again"]),
         ({"accelerator": "abacus"}, ["spec.accelerator", "'abacus'", "nvidia"]),
         ({"nodes": None}, ["spec.nodes"]),
-        ({"training": {"steps": 10, "model": {"numHiddenLayers": "x"}}}, ["spec.training.model.numHiddenLayers"]),
+        (
+            {"training": {"steps": 10, "model": {"preset": "Tiny", "config": {"num_hidden_layers": "x"}}}},
+            ["spec.training.model.config.num_hidden_layers"],
+        ),
         ({"nodes": "many", "accelerator": "abacus"}, ["and 1 more"]),
     ],
 )

@@ -1,0 +1,64 @@
+"""The values of the settings that neither a field of `training` nor the DeepSpeed configuration gives.
+
+The API server does not store them, so a field is present only if the user wrote it. Each checkpoint holds the defaults
+of its run, so a change of this table affects only new runs.
+"""
+
+import enum
+from typing import Any
+
+Defaults = dict[str, Any]
+"""Maps the dotted path of a field, or `BATCH_SIZE`, to its default."""
+
+
+class Kind(enum.StrEnum):
+    TINY = "Tiny"
+    PRETRAINING = "Pretraining"
+    FULL = "Full"
+    LORA = "LoRA"
+
+
+BATCH_SIZE = "batchSize"
+"""The samples per step on all ranks together, if neither microBatchSize nor accumulation.steps is given."""
+MIN_BATCH_SIZE = 4
+MIN_EPOCH_STEPS = 50
+SAMPLES_PER_RANK = 8
+"""About this many typical records fill one pass of a GPU."""
+SPIKE_SIGMA = 6.0
+
+# fmt: off
+_TABLE: dict[str, tuple[Any, ...]] = {
+    #                            Tiny         Pretraining  Full      LoRA
+    "epochs":                   (None,        None,        3,        3),
+    "sequenceLength":           (64,          4096,        4096,     4096),
+    "microBatchSize":           (4,           1,           1,        1),
+    BATCH_SIZE:                 (None,        256,         128,      128),
+    "learningRate.peak":        (6e-3,        2.4e-4,      2e-5,     2e-4),
+    "learningRate.warmupSteps": (10,          None,        None,     None),
+    "learningRate.warmupRatio": (None,        0.01,        0.05,     0.05),
+    "learningRate.schedule":    ("Cosine",    "Cosine",    "Cosine", "Cosine"),
+    "learningRate.minRatio":    (0.1,         0.1,         0.1,      0.1),
+    "weightDecay":              (0.1,         0.1,         0.0,      0.0),
+    "adam.beta1":               (0.9,         0.9,         0.9,      0.9),
+    "adam.beta2":               (0.95,        0.95,        0.999,    0.999),
+    "adam.epsilon":             (1e-8,        1e-8,        1e-8,     1e-8),
+    "gradientClipping":         (1.0,         1.0,         1.0,      1.0),
+    "guards.spikeSigma":        (SPIKE_SIGMA, SPIKE_SIGMA, 0.0,      0.0),
+}
+# fmt: on
+DEFAULTS = {kind: {path: row[column] for path, row in _TABLE.items()} for column, kind in enumerate(Kind)}
+
+
+def fit_batch_size(defaults: Defaults, samples: int, world_size: int) -> Defaults:
+    """Return the defaults for an epoch of `samples` samples.
+
+    Little data gets a smaller batch, so that it has enough steps. The ranks matter only if the usual batch would leave
+    them idle.
+    """
+    if defaults[BATCH_SIZE] is None:
+        return defaults
+    largest = max(defaults[BATCH_SIZE], SAMPLES_PER_RANK * world_size)
+    size = MIN_BATCH_SIZE
+    while 2 * size <= min(largest, samples // MIN_EPOCH_STEPS):
+        size *= 2
+    return defaults | {BATCH_SIZE: size}
