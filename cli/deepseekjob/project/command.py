@@ -49,6 +49,8 @@ def interpret_command(task: Task) -> Task:
     while words and _ASSIGNMENT.fullmatch(words[0]):  # For example: LR=1e-3 python train.py
         name, _, value = words.pop(0).partition("=")
         env[name] = value
+    if words and words[0].endswith((".yaml", ".yml")):
+        raise ClientError(f"{words[0]} is not a program; to run a job file, write -f {words[0]}")
     if words and _is_project_script(root, words[0]):
         if not _is_program(root / words[0]):
             words.insert(0, INTERPRETERS[PurePosixPath(words[0]).suffix])

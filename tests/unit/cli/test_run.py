@@ -102,6 +102,7 @@ def test_printed_job_can_be_started_from_and_overridden(project: Project, tmp_pa
     ("arguments", "message"),
     [
         ("-o yaml -- x", "add --dry-run"),
+        ("--dry-run job.yaml", "write -f job.yaml"),
         ("--requirements ../other.txt -- x", "not among the uploaded files"),
         ("--gpus 2 --accelerator cpu -- x", "contradicts"),
         ("--store /data -- x", "s3://BUCKET/PREFIX"),
