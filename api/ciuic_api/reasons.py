@@ -1213,6 +1213,16 @@ class Reason(enum.StrEnum):
         remedy=Text("If you need them, correct them and start a new run.", "如需使用这些记录，请修正后重新开始训练。"),
         alert=Alerting.ONCE,
     )
+    COLUMNS_UNUSED = Entry(
+        "ColumnsUnused",
+        Severity.WARNING,
+        Text("The job does not learn some columns of the training data.", "任务不会学习训练数据中的部分列。"),
+        remedy=Text(
+            "If you need them, declare them and start a new run.",
+            "如需使用这些列，请在 training.data.columns 中指定后重新开始训练。",
+        ),
+        alert=Alerting.ONCE,
+    )
     WARMUP_TOO_LONG = Entry(
         "WarmupTooLong",
         Severity.WARNING,

@@ -236,7 +236,7 @@ def read_chat_template(data: Json, base: Path) -> None:
         except (OSError, ValueError) as error:
             raise ClientError(
                 f"training.data.chatTemplate is {template!r:.200}, which is neither a Jinja template nor a readable"
-                f" file ({error}); name a file relative to the job file"
+                f" file ({error}); remove it to use the model's own template, or name a file relative to the job file"
             ) from error
 
 

@@ -228,6 +228,11 @@ def test_chat_format_without_a_template_is_refused(tmp_path: Path, record: dict[
         show(write_tokenizer(tmp_path, None), record)
 
 
+def test_name_of_a_template_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigurationError, match="'deepseekr1', which is not a Jinja template; remove it"):
+        Encoder.load(write_tokenizer(tmp_path, None), chat_template="deepseekr1")
+
+
 def test_plain_prompts_are_joined_with_their_completions(tmp_path: Path) -> None:
     record = {"prompt": "a", "completion": "b"}
     assert show(write_tokenizer(tmp_path, None), record, prompt_format=PromptFormat.PLAIN) == "<s>a[b</s>]"

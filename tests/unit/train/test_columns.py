@@ -1,9 +1,10 @@
-"""Tests that the columns of other tools are recognized, and that nothing is guessed or dropped silently."""
+"""Tests that the standard layouts are recognized, and that nothing is guessed or dropped silently."""
 
 import json
 from typing import Any
 
 import pytest
+import yaml
 
 from ciuic_api.training.spec import Columns, PromptFormat
 from ciuic_trainer.preparation.conversation import Conversation, InvalidRecordError
@@ -13,6 +14,7 @@ Json = dict[str, Any]
 ASK = {"role": "user", "content": "q"}
 REPLY = {"role": "assistant", "content": "a"}
 SYSTEM = {"role": "system", "content": "s"}
+ALPACA: Json = {"instruction": "q", "output": "a"}
 REASONED = REPLY | {"reasoning_content": "r"}
 
 
@@ -24,19 +26,22 @@ def list_contents(example: Example) -> list[tuple[object, ...]]:
 @pytest.mark.parametrize(
     ("record", "columns", "messages", "unused"),
     [
-        ({"query": "q", "response": "a", "system": "s", "history": [["q", "a"]]}, {}, [SYSTEM, *[ASK, REPLY] * 2], []),
-        ({"problem": "q", "steps": "r", "solution": "a"}, {}, [ASK, REPLY], ["steps"]),
-        ({"problem": "q", "steps": "r", "solution": "a"}, {"reasoning": "steps"}, [ASK, REASONED], []),
-        ({"instruction": "q", "input": "", "reasoning_content": "r", "output": "a"}, {}, [ASK, REASONED], []),
-        ({"instruction": "q", "input": "i", "response": "a"}, {}, [ASK | {"content": "q\ni"}, REPLY], []),
-        ({"input": "q", "output": "a", "history": ""}, {}, [ASK, REPLY], []),
+        (ALPACA | {"system": "s", "history": [["q", "a"]]}, {}, [SYSTEM, *[ASK, REPLY] * 2], []),
+        (ALPACA | {"input": "", "history": "", "reasoning": "r"}, {}, [ASK, REPLY], ["reasoning"]),
+        (ALPACA | {"steps": "r", "messages": None}, {"reasoning": "steps"}, [ASK, REASONED], []),
+        (ALPACA | {"input": "i"}, {}, [ASK | {"content": "q\ni"}, REPLY], []),
         ({"prompt": "q", "completion": "a", "system": "s"}, {}, [SYSTEM, ASK, REPLY], []),
-        ({"conversation": [{"human": "q", "assistant": "a"}]}, {}, [ASK, REPLY], []),
+        ({"conversation": [{"human": "q", "assistant": "a"}]}, {"messages": "conversation"}, [ASK, REPLY], []),
         ({"messages": json.dumps([ASK, REPLY]), "text": "rendered"}, {}, [ASK, REPLY], ["text"]),
         ({"messages": [ASK, REASONED], "reasoning": "other"}, {}, [ASK, REASONED], ["reasoning"]),
         ({"x": "q", "y": "a", "messages": [ASK]}, {"prompt": "x", "response": "y"}, [ASK, REPLY], ["messages"]),
         ({"prompt": "q", "chosen": "a", "rejected": "b"}, {"response": "chosen"}, [ASK, REPLY], ["rejected"]),
-        ({"conversations": [ASK], "chosen": REPLY}, {"response": "chosen"}, [ASK, REPLY], []),
+        (
+            {"conversations": [ASK], "chosen": REPLY},
+            {"prompt": "conversations", "response": "chosen"},
+            [ASK, REPLY],
+            [],
+        ),
         ({"prompt": "q", "chosen": [ASK, REPLY]}, {"response": "chosen"}, [ASK, REPLY], []),
         ({"prompt": [ASK], "chosen": [ASK, REPLY]}, {"response": "chosen"}, [ASK, REPLY], []),
     ],
@@ -49,7 +54,22 @@ def test_columns_become_messages(record: Json, columns: Json, messages: list[Jso
 
 def test_text_and_plain_pairs() -> None:
     assert parse_example({"text": "t", "question": "q", "answer": "a", "label": False}) == Text("t")
-    assert parse_example({"query": "q", "response": "a"}, prompt_format=PromptFormat.PLAIN) == Completion("q", "a")
+    assert parse_example({"text": "t"}, is_fine_tuning_row=True) == Text("t", is_record=True)
+    assert parse_example({"text": "t", "id": 1}, Columns(text="text"), is_fine_tuning_row=True) == Text("t", True)
+    columns = Columns(prompt="x", response="y")
+    assert parse_example({"x": "q", "y": "a"}, columns, PromptFormat.PLAIN) == Completion("q", "a")
+
+
+@pytest.mark.parametrize(
+    "names", [("question", "answer"), ("text", "label"), ("instruction", "response"), ("a: b", "no")]
+)
+def test_other_layouts_are_refused_with_a_declaration_that_works(names: tuple[str, str]) -> None:
+    record = {"id": 1, names[0]: "q", names[1]: "a"}
+    with pytest.raises(InvalidRecordError) as raised:
+        parse_example(record, is_fine_tuning_row=True)
+    assert str(list(record)) in str(raised.value)
+    columns = Columns.model_validate(yaml.safe_load(str(raised.value).split("`")[1])["columns"])
+    assert parse_example(record, columns, is_fine_tuning_row=True) == parse_example(ALPACA)
 
 
 @pytest.mark.parametrize(
@@ -59,11 +79,8 @@ def test_text_and_plain_pairs() -> None:
         ({"messages": [ASK, REPLY], "rejected_response": "b"}, "is preference data"),
         ({"messages": [ASK, REPLY], "label": False}, "is preference data"),
         ({"instruction": "q", "output": "a", "kto_tag": "False"}, "is preference data"),
-        ({"problem": "q", "solution": "a", "answer": "b"}, "has 'answer', 'solution', and each could be the response"),
-        ({"question": "q", "input": "i", "answer": "b"}, "each could be the prompt"),
-        ({"query": "q", "response": "a", "history": [["q"]]}, "has an invalid 'history'"),
+        (ALPACA | {"history": [["q"]]}, "has an invalid 'history'"),
         ({"instruction": "q", "input": "", "output": None}, "has null in 'output'"),
-        ({"x": "q"}, "has no field 'text', only 'x'.*training.data.columns"),
     ],
 )
 def test_unusable_records_are_refused(record: Json, problem: str) -> None:

@@ -23,8 +23,10 @@ from ciuic_trainer.data.dataset import (
     TOKENIZER,
     Manifest,
     Split,
+    TokenSplit,
     read_manifest,
 )
+from ciuic_trainer.data.sources import LocalFiles
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.preparation import builder, readers
 from ciuic_trainer.preparation.builder import read_examples
@@ -50,7 +52,7 @@ def decoded(directory: Path, manifest: Manifest, split: Split) -> list[str]:
     return [tokenizer.decode(part[:-1].tolist()) for part in np.split(tokens, ends)[:-1]]
 
 
-@pytest.mark.parametrize(("name", "mark"), [("a.jsonl", ""), ("a.json", ""), ("A.JSONL", "\ufeff")])
+@pytest.mark.parametrize(("name", "mark"), [("a.jsonl", ""), ("a.json", ""), ("a.txt", ""), ("A.JSONL", "\ufeff")])
 def test_each_line_of_json_is_a_document(tmp_path: Path, name: str, mark: str) -> None:
     file = lines_file(tmp_path / name, "body")
     file.write_text(mark + file.read_text())
@@ -87,6 +89,22 @@ def test_special_tokens_and_bos_of_an_existing_tokenizer_are_kept(tmp_path: Path
     tokenize([tmp_path / "a.jsonl"], tmp_path / "out", Options(tokenizer=tmp_path / "given.json", end_token="</s>"))
     bos = DOCUMENT_START | NO_LOSS
     assert np.fromfile(tmp_path / "out/train-00000.bin", "<u4").tolist() == [bos, 2, 1, 2, 1, bos, 2, 1]
+
+
+def test_rows_of_a_fine_tune_are_records_and_long_texts_lose_no_token(tmp_path: Path) -> None:
+    file = tmp_path / "a.jsonl"
+    file.write_text("\n".join(json.dumps({"text": TEXTS[0][:length]}) for length in range(1, 25)))
+    tokenize([file], tmp_path / "bytes", replace(OPTIONS, vocabulary=257))
+    options = Options(tokenizer=tmp_path / "bytes", held_out_every=0, is_fine_tuning=True)
+    tokenize([file], tmp_path / "out", options)
+    whole, split = (TokenSplit([LocalFiles(tmp_path / "out")], Split.TRAIN, length) for length in (64, 8))
+    assert (len(whole), len(split), split.records[0].truncated) == (24, 7 * (1 + 2 + 3) + 3 * 4, 0)
+    parts = [split[number] for number in range(len(split))]
+    assert all(len(part) <= 8 and part[0] >= DOCUMENT_START | NO_LOSS for part in parts)
+    assert [token for part in parts for token in part[1:]] == [token for n in range(24) for token in whole[n][1:]]
+
+    (tmp_path / "prose.txt").write_text(TEXTS[0])
+    assert tokenize([tmp_path / "prose.txt"], tmp_path / "out", options).record_index is None
 
 
 def write_compressed(path: Path, codec: str, content: bytes) -> None:
@@ -151,7 +169,7 @@ def test_a_named_column_that_no_record_has_is_an_error(tmp_path: Path) -> None:
     file.write_text('{"query": "1 + 1?", "response": 2}\n{"query": "1 + 2?", "steps": "Add.", "response": 3}\n')
 
     def read(name: str) -> list[object]:
-        options = replace(OPTIONS, columns=Columns(reasoning=name))
+        options = replace(OPTIONS, columns=Columns(prompt="query", response="response", reasoning=name))
         return [
             example for _, example in read_examples(find_local_files(str(file)), options, lambda *_: None, Omissions())
         ]
@@ -230,17 +248,18 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "content", "error_text"),
     [
-        ("a.jsonl", '{"text": "x"}\n{"body": "x"}', "a.jsonl line 2 has no field 'text', only 'body'; use `messages`"),
+        ("a.jsonl", '{"text": "x"}\n{"body": "x"}', "a.jsonl line 2 has the columns ['body'], which are not"),
         ("a.jsonl", '{"text": 7}', "a.jsonl line 1 has int in 'text'; it must be a string"),
+        ("a.jsonl", "{'text': 'x'}", "use json.dumps(record)"),
         ("a.jsonl", "{", "a.jsonl line 1 is not valid JSON: "),
-        ("a.json", '[\n{"text": "x"},\n\n{}]', "a.json line 4 has no field 'text'"),
+        ("a.json", '[\n{"text": "x"},\n\n{}]', "a.json line 4 has the columns []"),
         ("a.json", '[\n{"text": "x"},\n{"text"', "a.json line 3 is not valid JSON"),
         ("a.json", '[{"text": "x"}]\n[{"text": "y"}]', "a.json has more content after the array"),
         ("a.jsonl", '{"messages": [{"role": "bot", "content": ""}]}', "line 1 has the role 'bot' in message 1"),
         ("a.jsonl", '{"messages": [{"role": "user", "content": ""}]}', "line 1 has no assistant message"),
         ("a.jsonl", '{"messages": [{"role": "user"}]}', "line 1 has no text as the content of message 1"),
         ("a.jsonl", '{"prompt": "a", "completion": "b"}', "line 1 is a conversation, which needs a model's tokenizer"),
-        ("a.jsonl", '{"text": "a"}\n{"prompt": "a", "completion": "b"}', "a.jsonl line 2 is a conversation; put"),
+        ("a.jsonl", '{"text": "a"}\n{"prompt": "a", "completion": "b"}', "a.jsonl line 2 is a record; put"),
         ("a.jsonl.gz", "not compressed", "a.jsonl.gz cannot be read: "),
         ("a.parquet", "not a table", "a.parquet cannot be read: "),
         ("a.csv", "text,id\na,1\nb,2,3", "a.csv cannot be read: "),
@@ -277,7 +296,7 @@ def test_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Non
     text = lines_file(tmp_path / "a.jsonl")
     main([str(text), str(tmp_path / "out"), "--vocabulary", "300", "--held-out-every", "4"])
     output = capsys.readouterr().out
-    assert f"training.data.path: {tmp_path / 'out'}, training.model.vocabSize: at least 2" in output
+    assert f"training.data.path: {tmp_path / 'out'}, training.model.config.vocab_size: at least 2" in output
     assert END_TOKEN in (tmp_path / "out" / TOKENIZER).read_text()
     with pytest.raises(SystemExit, match=r"error: .*nowhere cannot be read"):
         main([str(tmp_path / "nowhere"), str(tmp_path / "out")])

@@ -6,8 +6,8 @@ tokens (.bin or .npy). A record holds text, messages, or a prompt and a completi
 tokenizer's chat template, and only the assistant's tokens count toward the loss. One in every --held-out-every records
 is held out for evaluation.
 
-`ciuic-tokenize --preview --tokenizer MODEL INPUT...` checks all records and prints the first samples with their loss
-masks.
+`ciuic-tokenize --preview --tokenizer MODEL INPUT...` checks all records and prints the first samples of a fine-tune
+with their loss masks.
 """
 
 import argparse
@@ -92,7 +92,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except (ConfigurationError, OSError) as error:
         sys.exit(f"error: {error}")
     _print_summary(manifest, directory)
-    print(f"training.data.path: {directory}, training.model.vocabSize: at least {manifest.vocabulary_size}")
+    print(f"training.data.path: {directory}, training.model.config.vocab_size: at least {manifest.vocabulary_size}")
 
 
 def _download_tokenizer(options: Options) -> Options:
@@ -106,7 +106,7 @@ def _download_tokenizer(options: Options) -> Options:
 def _print_preview(inputs: Sequence[Path], options: Options) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
-        manifest = tokenize(inputs, directory, options)
+        manifest = tokenize(inputs, directory, replace(options, is_fine_tuning=True))
         tokenizer = Tokenizer.from_file(str(directory / TOKENIZER))
         for number, tokens in enumerate(read_first_samples(LocalFiles(directory), PREVIEW_SAMPLES), 1):
             print(f"sample {number} has {describe_sample(tokens, tokenizer, shorten=False)}\n")
@@ -143,6 +143,9 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         "paths", type=Path, nargs="+", metavar="PATH", help="data files or directories, and then the output directory"
     )
     parser.add_argument("--preview", action="store_true", help="print the first samples instead of writing a dataset")
+    parser.add_argument(
+        "--fine-tune", dest="is_fine_tuning", action="store_true", help="keep rows of text as records, not as a stream"
+    )
     parser.add_argument(
         "--tokenizer", type=Path, metavar="MODEL", help="model ID, directory or tokenizer.json (default: train one)"
     )
@@ -188,12 +191,10 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     for name, minimum in (("document_lines", 1), ("held_out_every", 0), ("shard_tokens", 1)):
         if getattr(options, name) < minimum:
             parser.error(f"--{name.replace('_', '-')} is {getattr(options, name)} but must be at least {minimum}")
-    if options.preview and not options.tokenizer:
-        parser.error("--preview needs --tokenizer")
+    if (options.preview or options.is_fine_tuning or options.chat_template) and not options.tokenizer:
+        parser.error("--preview, --fine-tune and --chat-template need --tokenizer")
     if not options.preview and len(options.paths) < 2:
         parser.error("name the output directory after the input, or pass --preview")
-    if options.chat_template and not options.tokenizer:
-        parser.error("--chat-template needs --tokenizer")
     return options
 
 

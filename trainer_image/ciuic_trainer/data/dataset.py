@@ -82,7 +82,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     tokenizer_crc32: int
     shards: tuple[TokenShard, ...]
     record_index: TokenShard | None = None
-    """If set, the data consists of records that must not be split. This file lists them in the order of `shards`."""
+    """If set, the data consists of records. This file lists them in the order of `shards`."""
     stop_token: int | None = None
     """The ID of the token with which the chat template ends an answer."""
     highest_token: int | None = None
@@ -224,7 +224,9 @@ class TokenSplit:
         tokens = files.tokens(shard)
         end_token = files.manifest.end_token
         if records is not None:
-            return tokens[records.starts[number] :][: records.lengths[number]]
+            tokens = tokens[records.starts[number] :][: records.lengths[number]].copy()
+            tokens[0] |= DOCUMENT_START | NO_LOSS  # The later parts of a long text are stored without these flags.
+            return tokens
         tokens = tokens[number * self.length : (number + 1) * self.length + 1]
         if self.flagged and files.manifest.format != FLAGGED_FORMAT:
             tokens = tokens.copy()

@@ -1,4 +1,4 @@
-"""Indexes the records of a shard, such as conversations. Each record that is kept is one sample."""
+"""Indexes the records of a shard, such as conversations. A record is one sample, unless it is a long text."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,11 +10,13 @@ from ciuic_api.training.spec import OverlongRecords
 
 RECORD_DTYPE = np.dtype([("tokens", "<u4"), ("first_label", "<u4")])
 """One entry of a record index: the record's length, and the offset of its first token that counts toward the loss."""
+WHOLE_TEXT = 0
+"""This `first_label` marks a record without a prompt, which can be split anywhere."""
 
 
 @dataclass(frozen=True)
 class ShardRecords:
-    """The token range of each usable record in a shard."""
+    """The token range of each sample in a shard."""
 
     starts: npt.NDArray[np.int64]
     lengths: npt.NDArray[np.int64]
@@ -28,16 +30,22 @@ class ShardRecords:
 def select_records(index: npt.NDArray[np.void], capacity: int, overlong: OverlongRecords) -> ShardRecords:
     """Truncate or skip the records in `index`, which has RECORD_DTYPE, that have more than `capacity` tokens.
 
-    A record is always skipped if truncating it would leave nothing to learn.
+    A record is always skipped if truncating it would leave nothing to learn. A text is split instead of truncated.
+    Its parts overlap by one token, because the first token of a sample is not learned.
     """
     lengths = index["tokens"].astype(np.int64)
     starts = np.cumsum(lengths) - lengths
     fits = lengths <= capacity
     kept = index["first_label"] < capacity if overlong is OverlongRecords.TRUNCATE else fits
+    is_text = index["first_label"] == WHOLE_TEXT
+    stride = capacity - 1
+    parts = kept * np.where(is_text, np.ceil((lengths - 1) / stride).astype(np.int64), 1)
+    first_parts = parts.cumsum() - parts
+    offsets = stride * (np.arange(parts.sum()) - first_parts.repeat(parts))
     return ShardRecords(
-        starts=starts[kept],
-        lengths=np.minimum(lengths[kept], capacity),
-        truncated=int((kept & ~fits).sum()),
+        starts=starts.repeat(parts) + offsets,
+        lengths=np.minimum(lengths.repeat(parts) - offsets, capacity),
+        truncated=int((kept & ~fits & ~is_text).sum()),
         skipped=int((~kept).sum()),
     )
 

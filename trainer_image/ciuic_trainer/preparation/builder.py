@@ -27,12 +27,12 @@ from ciuic_trainer.data.dataset import (
     Tokens,
     TokenShard,
 )
-from ciuic_trainer.data.records import RECORD_DTYPE
+from ciuic_trainer.data.records import RECORD_DTYPE, WHOLE_TEXT
 from ciuic_trainer.errors import ConfigurationError
 
 from .conversation import InvalidRecordError
 from .encoder import Encoder
-from .examples import Example, Text, format_columns, parse_example
+from .examples import Example, format_columns, is_record, parse_example
 from .omissions import Omissions
 from .raw_files import TOKEN_SUFFIXES, RawFile, split_suffixes
 from .readers import OnRead, read_records, read_token_documents
@@ -62,6 +62,8 @@ class BuildOptions:
     columns: Columns | None = None
     prompt_format: PromptFormat = PromptFormat.CHAT
     on_invalid: OnInvalid = OnInvalid.FAIL
+    is_fine_tuning: bool = False
+    """If true, each row of a table or JSON file is a record, even if it is only text."""
     document_lines: int = 64
     held_out_every: int = 20
     """With 0, nothing is held out."""
@@ -100,7 +102,7 @@ def build_dataset(
 
         def note_kind(located: Located) -> Located:
             nonlocal has_records
-            has_records = has_records or not isinstance(located[1], Text | Invalid)
+            has_records = has_records or (not isinstance(located[1], Invalid) and is_record(located[1]))
             return located
 
         valid = _drop_invalid(_encode_all(encoder, map(note_kind, examples)), options.on_invalid, omissions)
@@ -143,34 +145,39 @@ def write_manifest(directory: Path, manifest: Manifest) -> None:
 def read_examples(
     files: Sequence[RawFile], options: BuildOptions, on_read: OnRead, omissions: Omissions
 ) -> Iterator[Located]:
-    """Yield the examples of all files, which must be either all text or all conversations.
+    """Yield the examples of all files, which must be either one stream of text or all records.
 
     Raises ConfigurationError.
     """
     first_locations: dict[bool, str] = {}
     unseen_columns: dict[str, str] = options.columns.to_json() if options.columns else {}
     for file in files:
-        for location, value in read_records(file, options.document_lines, on_read):
+        for location, value, is_row in read_records(file, options.document_lines, on_read):
             try:
                 if isinstance(value, InvalidRecordError):
                     raise value
-                example = parse_example(value, options.columns, options.prompt_format, omissions.add_unused_columns)
+                example = parse_example(
+                    value,
+                    options.columns,
+                    options.prompt_format,
+                    omissions.add_unused_columns,
+                    is_fine_tuning_row=is_row and options.is_fine_tuning,
+                )
             except InvalidRecordError as error:
                 yield location, Invalid(f"{location} {error}")
                 continue
             if unseen_columns and isinstance(value, dict):
                 unseen_columns = {purpose: name for purpose, name in unseen_columns.items() if name not in value}
-            first_locations.setdefault(isinstance(example, Text), location)
+            first_locations.setdefault(is_record(example), location)
             if len(first_locations) > 1:
                 raise ConfigurationError(
-                    f"{first_locations[True]} is plain text, but {first_locations[False]} is a conversation;"
+                    f"{first_locations[False]} is plain text, but {first_locations[True]} is a record;"
                     " put them in separate training.data.sources"
                 )
             yield location, example
     # A single record may lack an optional column. If all do, its name is probably misspelled, and content would be
     # lost.
-    has_conversations = False in first_locations
-    if has_conversations and unseen_columns:
+    if first_locations and unseen_columns:
         purpose, name = next(iter(unseen_columns.items()))
         unused = ""
         if omissions.unused_columns:
@@ -266,12 +273,17 @@ class _ShardWriter:
         documents = self._documents
         self._documents = []
         self._tokens = 0
-        entries = [(len(tokens), np.argmin(tokens & NO_LOSS)) for tokens in documents if self._has_records]
+        entries = [(len(tokens), _find_first_label(tokens)) for tokens in documents if self._has_records]
         self.index.append(np.array(entries, RECORD_DTYPE).tobytes())
         path = self._directory / f"{self._split}-{len(self._shards):05d}.bin"
         joined = np.concatenate(documents).astype(DTYPE)
         self.highest_token = max(self.highest_token, int((joined & TOKEN_MASK).max()))
         self._shards.append(_write_shard(path, self._split, joined.tobytes(), len(entries)))
+
+
+def _find_first_label(tokens: Tokens) -> int:
+    is_context = tokens & NO_LOSS
+    return int(is_context.argmin()) if is_context[1:].any() else WHOLE_TEXT
 
 
 def _write_shard(path: Path, split: Split, data: bytes, records: int = 0) -> TokenShard:

@@ -29,7 +29,7 @@ END_TOKEN = "<|endoftext|>"
 
 
 class Encoder:
-    """Encodes text as a stream of documents, and conversations and completions as records with a loss mask."""
+    """Encodes texts as documents, and conversations and completions with a loss mask."""
 
     def __init__(self, backend: Tokenizer, end_token: str, *, flags_text: bool) -> None:
         """Without `flags_text`, special tokens in text are spelled out, so the end token alone can separate
@@ -81,6 +81,11 @@ class Encoder:
                 f" specify its end-of-document token with --end-token, or as eos_token in {TOKENIZER_CONFIG}"
             )
         if chat_template is not None:
+            if "{" not in chat_template:
+                raise ConfigurationError(
+                    f"training.data.chatTemplate (--chat-template) is {chat_template!r:.200}, which is not a Jinja"
+                    " template; remove it to use the model's own template, or write the template's text"
+                )
             if tokenizer is None:
                 raise ConfigurationError(
                     f"a chat template needs the special tokens in {TOKENIZER_CONFIG}; add it to {directory}"

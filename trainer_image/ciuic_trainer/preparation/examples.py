@@ -1,7 +1,7 @@
 """Converts the columns of a raw record to text, a prompt and a completion, or a conversation.
 
-`training.data.columns` names the columns. Otherwise they are recognized by the names that TRL, LLaMA-Factory and
-ms-swift use. Nothing is guessed: a record with two possible questions or answers is invalid.
+A record has one of the standard layouts, or `training.data.columns` names its columns. No other name has a meaning:
+a column called `solution` may hold the text to learn, or only the final result.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,16 +11,16 @@ from ciuic_api.training.spec import Columns, PromptFormat
 
 from .conversation import Conversation, InvalidRecordError, decode_json, parse_conversation
 
-MESSAGE_COLUMNS = ("messages", "conversations")
-QUESTION_COLUMNS = ("query", "prompt", "instruction", "question", "problem", "input")
-ANSWER_COLUMNS = ("response", "output", "completion", "answer", "solution", "target", "targets")
-OPTIONAL_COLUMNS = {
-    "system": ("system", "system_prompt"),
-    "history": ("history",),
-    "reasoning": ("reasoning_content", "reasoning"),
-    "tools": ("tools",),
-    "chat_template_kwargs": ("chat_template_kwargs",),
-}
+LAYOUTS = (
+    {"messages": "messages"},
+    {"messages": "conversations"},
+    {"prompt": "prompt", "response": "completion"},
+    {"prompt": "instruction", "response": "output"},
+    {"text": "text"},  # This is last, because chat datasets often have a text that was rendered for another model.
+)
+"""The column for each required purpose in the standard layouts."""
+REQUIRED_PURPOSES = {"text", "messages", "prompt", "response"}
+OPTIONAL_COLUMNS = ("system", "history", "tools", "chat_template_kwargs")
 REJECTED_COLUMNS = ("rejected", "rejected_response", "rejected_messages")
 LABEL_COLUMNS = ("label", "kto_tag")
 MEDIA_COLUMNS = ("image", "images", "videos", "audios")
@@ -30,6 +30,8 @@ _REMEDY = "training.data.columns or --columns"
 
 class Text(NamedTuple):
     text: str
+    is_record: bool = False
+    """Whether the batch counts this text as a record. Otherwise it is part of a stream of tokens."""
 
 
 class Completion(NamedTuple):
@@ -40,11 +42,17 @@ class Completion(NamedTuple):
 Example = Text | Completion | Conversation
 
 
+def is_record(example: Example) -> bool:
+    return not isinstance(example, Text) or example.is_record
+
+
 def parse_example(
     record: object,
     columns: Columns | None = None,
     prompt_format: PromptFormat = PromptFormat.CHAT,
     on_unused: Callable[[list[str]], object] = lambda names: None,
+    *,
+    is_fine_tuning_row: bool = False,
 ) -> Example:
     """Convert a decoded record, and pass the columns that have a value but no effect to `on_unused`.
 
@@ -57,10 +65,12 @@ def parse_example(
         raise InvalidRecordError(f"has {media[0]!r}, but only text is supported; remove the record")
     if not row.names.keys() & {"text", "messages", "response"}:
         _refuse_preference_pair(row)
-        _recognize_columns(row)
+    row.names = _match_layout(record, row.names)
     example: Example
     if "text" in row.names:
-        example = Text(row.take_string("text"))
+        if is_fine_tuning_row and len(row.values) > 1 and not (columns and columns.text):  # Another may be the answer.
+            raise _request_columns(row.values)
+        example = Text(row.take_string("text"), is_record=is_fine_tuning_row)
     else:
         _refuse_bad_answer(row)
         example = _build_dialog(row, prompt_format)
@@ -81,14 +91,9 @@ class _Row:
 
     def __init__(self, record: dict[str, Any], names: dict[str, str]) -> None:
         self.values = {name: value for name, value in record.items() if value is not None}
-        self._nulls = [name for name in record if name not in self.values]
         self.names = names
         """The column for each purpose, such as `response`."""
         self.used: set[str] = set()
-
-    def find(self, candidates: Sequence[str]) -> list[str]:
-        """Return the candidates that the record has, and that have no purpose yet."""
-        return [name for name in candidates if name in self.values and name not in self.names.values()]
 
     def take(self, purpose: str) -> Any:
         """Return a value, or None if an optional column is absent."""
@@ -96,14 +101,6 @@ class _Row:
         if name is not None and name in self.values:
             self.used.add(name)
             return self.values[name]
-        if purpose in ("text", "messages", "prompt", "response"):
-            required = (name, *MESSAGE_COLUMNS, *QUESTION_COLUMNS, *ANSWER_COLUMNS)
-            if nulls := [column for column in self._nulls if column in required]:
-                raise InvalidRecordError(f"has null in {format_columns(nulls)}; write the value or remove the record")
-            raise InvalidRecordError(
-                f"has no field {name or purpose!r}, only {format_columns(list(self.values)) or 'null values'}; use"
-                f" `messages`, or `prompt` and `completion`, or name the fields with {_REMEDY}"
-            )
         return None
 
     def take_string(self, purpose: str) -> str:
@@ -129,7 +126,7 @@ def _refuse_preference_pair(row: _Row) -> None:
 
 
 def _refuse_bad_answer(row: _Row) -> None:
-    for name in row.find(LABEL_COLUMNS):
+    for name in sorted((row.values.keys() & LABEL_COLUMNS) - set(row.names.values())):
         if str(row.values[name]).lower() == "false" or (name == "kto_tag" and row.values[name] in (0, "0")):
             raise InvalidRecordError(
                 f"is preference data, because {name!r} marks its answer as bad, but the trainer would learn that"
@@ -137,48 +134,53 @@ def _refuse_bad_answer(row: _Row) -> None:
             )
 
 
-def _recognize_columns(row: _Row) -> None:
-    """Find the column with the messages, the answer or the text."""
-    values = row.values
-    names = row.names
-    if "prompt" in names:
-        names["response"] = _choose_column(row, ANSWER_COLUMNS, "response")
-    # Chat datasets often have a `text` column too, which was rendered for another model.
-    elif found := row.find(MESSAGE_COLUMNS):
-        names["messages"] = found[0]
-    elif "prompt" in values and "completion" in values:
-        names |= {"prompt": "prompt", "response": "completion"}
-    elif "instruction" in values and "output" in values:
-        names |= {"prompt": "instruction", "response": "output"}
-    elif "text" in values:
-        purpose = "messages" if isinstance(values["text"], list) else "text"
-        names[purpose] = "text"
-    elif isinstance(values.get("conversation"), list):
-        names["messages"] = "conversation"
-    elif row.find(QUESTION_COLUMNS) and row.find(ANSWER_COLUMNS):
-        names["response"] = _choose_column(row, ANSWER_COLUMNS, "response")
+def _match_layout(record: dict[str, Any], declared: dict[str, str]) -> dict[str, str]:
+    """Return the column for each purpose. A standard layout supplies those that are not declared."""
+    required = declared.keys() & REQUIRED_PURPOSES
+    for purpose in sorted(required):
+        if declared[purpose] not in record:
+            raise InvalidRecordError(
+                f"has no field {declared[purpose]!r}, only {format_columns(list(record))};"
+                f" write the value, or correct the name in {_REMEDY}"
+            )
+    nulls = []
+    for layout in LAYOUTS:
+        names = layout | declared
+        columns = [names[purpose] for purpose in layout]
+        if required <= layout.keys() and record.keys() >= set(columns):
+            nulls = [name for name in columns if record[name] is None]
+            if not nulls:
+                return names
+    if nulls:
+        raise InvalidRecordError(f"has null in {format_columns(nulls)}; write the value or remove the record")
+    raise _request_columns(record)
+
+
+def _request_columns(record: dict[str, Any]) -> InvalidRecordError:
+    """List the columns of a record without a standard layout, and suggest a declaration."""
+    strings = [name for name, value in record.items() if isinstance(value, str)]
+    if len(strings) == 2:
+        suggestion = f"prompt: {strings[0]!r:.60}, response: {strings[1]!r:.60}"
     else:
-        names["text"] = "text"
-
-
-def _choose_column(row: _Row, candidates: Sequence[str], purpose: str) -> str:
-    found = row.find(candidates)
-    if len(found) > 1:
-        raise InvalidRecordError(f"has {format_columns(found)}, and each could be the {purpose}; name one in {_REMEDY}")
-    return found[0] if found else purpose
+        suggestion = "prompt: COLUMN, response: COLUMN"
+    return InvalidRecordError(
+        f"has the columns [{format_columns(list(record))}], which are not a standard layout; say what to learn in"
+        f" {_REMEDY}. Start from `columns: {{{suggestion}}}`, check the names, and add `reasoning: COLUMN` if there is"
+        " one. For whole texts, write `{text: COLUMN}`, and for conversations `{messages: COLUMN}`"
+    )
 
 
 def _build_dialog(row: _Row, prompt_format: PromptFormat) -> Completion | Conversation:
     names = row.names
     first_trained = 0
-    has_named_reasoning = "reasoning" in names
-    for purpose, candidates in OPTIONAL_COLUMNS.items():
-        if found := [name for name in row.find(candidates) if row.values[name]]:
-            names.setdefault(purpose, found[0])
+    for name in OPTIONAL_COLUMNS:
+        if row.values.get(name) and name not in names.values():
+            names.setdefault(name, name)
     if "messages" in names:
         messages = [message for turn in row.take_list("messages") for message in _expand_turn(turn)]
     else:
-        _recognize_question(row)
+        if names["prompt"] == "instruction":
+            names.setdefault("query", "input")
         if _is_plain_pair(row, prompt_format):
             return Completion(_take_question(row), row.take_string("response"))
         messages = _take_history(row)
@@ -188,27 +190,10 @@ def _build_dialog(row: _Row, prompt_format: PromptFormat) -> Completion | Conver
         else:
             messages.append({"role": "user", "content": _take_question(row)})
         messages += _take_answer(row, messages)
-    if "reasoning" in names and messages and isinstance(last := messages[-1], dict):
-        # Datasets often repeat the reasoning of the answer in a column.
-        is_repeated = last.get("reasoning_content") or "</think>" in str(last.get("content", last.get("value")))
-        if (has_named_reasoning or not is_repeated) and (reasoning := row.take_string("reasoning")):
-            messages[-1] = last | {"reasoning_content": reasoning}
+    if messages and isinstance(messages[-1], dict) and (reasoning := row.take_string("reasoning")):
+        messages[-1] = messages[-1] | {"reasoning_content": reasoning}
     options = {purpose: row.take(purpose) for purpose in ("system", "tools", "chat_template_kwargs")}
     return parse_conversation({name: value for name, value in options.items() if value}, messages, first_trained)
-
-
-def _recognize_question(row: _Row) -> None:
-    """Find the column with the question, and the one with its second part."""
-    names = row.names
-    if "prompt" not in names:
-        questions: Sequence[str] = QUESTION_COLUMNS
-        if "instruction" in row.values:
-            questions = QUESTION_COLUMNS[:-1]  # Then `input` is the second part of the question.
-        if not row.find(questions) and isinstance(row.values.get(names["response"]), dict):
-            questions = MESSAGE_COLUMNS  # LLaMA-Factory's preference data has the answer apart from the messages.
-        names["prompt"] = _choose_column(row, questions, "prompt")
-    if names["prompt"] == "instruction":
-        names.setdefault("query", "input")
 
 
 def _is_plain_pair(row: _Row, prompt_format: PromptFormat) -> bool:
@@ -220,7 +205,7 @@ def _is_plain_pair(row: _Row, prompt_format: PromptFormat) -> bool:
     response = row.names["response"]
     if not isinstance(row.values.get(prompt), str) or (prompt, response) == ("instruction", "output"):
         return False
-    has_context = bool(row.names.keys() & OPTIONAL_COLUMNS.keys())
+    has_context = bool(row.names.keys() & {"reasoning", *OPTIONAL_COLUMNS})
     return prompt_format is PromptFormat.PLAIN or (response == "completion" and not has_context)
 
 

@@ -25,7 +25,9 @@ from ciuic import progress
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import RAW_DATA_FIELDS, RUN_SCHEME, SAMPLE_DATA_PATH, OnInvalid, Source, Training
-from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, TokenFiles
+from ciuic_api.wire.messages import WarningReason
+from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, TokenFiles, TokenSplit
+from ciuic_trainer.data.records import describe_overlong_records
 from ciuic_trainer.data.sources import FIELD, LocalFiles, open_dataset, require_compatible_sources
 from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.pretrained.source import open_tokenizer
@@ -83,6 +85,8 @@ class JobData:
         """The directory or S3 prefix from which a rank can read the first dataset's tokenizer."""
         self.skipped_records: list[str] = []
         """A description of the skipped records, for each source that has some."""
+        self.unused_columns: list[str] = []
+        """A description of the unused columns, for each source of records whose columns are not declared."""
         sources = training.data.all_sources()
         with progress.phase(Phase.DATA):
             opened = [None if source.is_on_hub() else open_dataset(source.path, env) for source in sources]
@@ -115,8 +119,17 @@ class JobData:
             (files.manifest.stop_token for files in self.sources if files.manifest.stop_token is not None), None
         )
 
+    def list_warnings(self, samples: TokenSplit) -> list[tuple[WarningReason, str]]:
+        """Describe the parts of the raw data that the training samples leave out."""
+        messages = {
+            WarningReason.COLUMNS_UNUSED: ". ".join(self.unused_columns),
+            WarningReason.RECORDS_SKIPPED: "; ".join(self.skipped_records),
+            WarningReason.RECORDS_TOO_LONG: describe_overlong_records(samples.records, samples.length),
+        }
+        return [(reason, message) for reason, message in messages.items() if message]
+
     def log_sample(self) -> None:
-        """Log the first conversation of the data as text, with its loss mask."""
+        """Log the first record of the data as text, with its loss mask."""
         files = next((files for files in self.sources if files.manifest.record_index is not None), None)
         if files is None:
             return
@@ -177,18 +190,22 @@ class JobData:
         if index == 0:
             self.first_directory = str(directory)
         omissions = Omissions.read(directory)
+        files = LocalFiles(directory, name=path)
         if unused := omissions.describe_unused_columns():
-            self._log(f"data: in {path}, {unused}")
+            if source.columns or self._training.data.columns or files.manifest.record_index is None:
+                self._log(f"data: in {path}, {unused}")
+            else:
+                self.unused_columns.append(f"In {path}, {unused}")
         if skipped := omissions.describe_skipped():
             self.skipped_records.append(skipped)
-        return LocalFiles(directory, name=path)
+        return files
 
     def _provide_dataset(self, source: Source, directory: Path) -> None:
         """Make `directory` hold the dataset for a source of raw data."""
         path = source.path
         files = []
         selection = source.model_dump(mode="json", exclude={"path", "weight"}, exclude_none=True)
-        parts = []
+        parts = [b"fine-tuning"] if self._training.model.pretrained else []
         if selection:
             parts.append(msgspec.json.encode(selection, order="sorted"))
         if source.is_on_hub():
@@ -254,6 +271,7 @@ class JobData:
             columns=source.columns or data.columns,
             prompt_format=data.prompt_format,
             on_invalid=data.on_invalid or OnInvalid.FAIL,
+            is_fine_tuning=self._training.model.pretrained is not None,
             held_out_every=data.held_out_every,
         )
         write_manifest(directory, build_dataset(files, encoder, directory, options, on_read))

@@ -48,7 +48,4 @@ class Omissions(msgspec.Struct, kw_only=True):
     def describe_unused_columns(self) -> str | None:
         if not self.unused_columns:
             return None
-        return (
-            f"these columns are not used: {format_columns(self.unused_columns)}; to train on one, name it in"
-            " training.data.columns or --columns"
-        )
+        return f"these columns are not used: {format_columns(self.unused_columns)}; see training.data.columns"

@@ -19,8 +19,7 @@ TOKEN_SUFFIXES = (".bin", ".npy")
 SECONDARY_SUFFIXES = (".arrow", ".csv", ".tsv")
 """In a directory, these files count only if there are no others. They are often metadata."""
 TABLE_SUFFIXES = (".parquet", *SECONDARY_SUFFIXES)
-TEXT_SUFFIX = ".txt"
-DATA_SUFFIXES = (*JSON_SUFFIXES, *TABLE_SUFFIXES, TEXT_SUFFIX, *TOKEN_SUFFIXES)
+DATA_SUFFIXES = (*JSON_SUFFIXES, *TABLE_SUFFIXES, ".txt", *TOKEN_SUFFIXES)
 REMOTE_BLOCK_BYTES = 16 * 1024**2
 _WILDCARD = re.compile(r"[*?\[]")
 

@@ -21,7 +21,7 @@ from ciuic_trainer.data.dataset import Tokens
 from ciuic_trainer.errors import LFS_POINTER, ConfigurationError, LfsPointerError
 
 from .conversation import InvalidRecordError
-from .raw_files import JSON_SUFFIXES, TABLE_SUFFIXES, TEXT_SUFFIX, RawFile, split_suffixes
+from .raw_files import JSON_SUFFIXES, TABLE_SUFFIXES, RawFile, split_suffixes
 
 OnRead = Callable[[int], object]
 """Receives the number of stored bytes that were read since the previous call."""
@@ -35,6 +35,7 @@ MAX_DOCUMENT_TOKENS = 2**18
 """A token file without end tokens is cut after about this many tokens, so that it can be sharded and held out."""
 MAX_TOKEN_ID = 2**20
 """No vocabulary is this large, but two uint16 tokens that are read as one uint32 almost always exceed it."""
+_JSON_START = re.compile(r"""\[?\s*\{\s*["']""")
 _ARRAY_SEPARATOR = re.compile(r"\s*,?\s*")
 
 
@@ -43,6 +44,8 @@ class Record(NamedTuple):
     """The file and line or row, for error messages."""
     value: object
     """The decoded record, or an InvalidRecordError if only this record cannot be decoded."""
+    is_row: bool = True
+    """This is false for some lines of a text file."""
 
 
 def read_records(file: RawFile, document_lines: int, on_read: OnRead) -> Iterator[Record]:
@@ -206,15 +209,16 @@ def _read_text(stream: IO[bytes], name: str, document_lines: int) -> Iterator[Re
     head = list(itertools.islice(lines, document_lines))
     start = "".join(head).lstrip()
     lines = itertools.chain(head, lines)
-    if suffix in JSON_SUFFIXES and start.startswith("["):
+    is_json = suffix in JSON_SUFFIXES or _JSON_START.match(start)
+    if is_json and start.startswith("["):
         yield from _read_json_array("".join(lines), name)
-    elif suffix in JSON_SUFFIXES or (suffix != TEXT_SUFFIX and start.startswith('{"')):
+    elif is_json:
         yield from _read_json_lines(lines, name)
     else:
         for number in itertools.count(1, document_lines):
             if not (document := "".join(itertools.islice(lines, document_lines))):
                 return
-            yield Record(f"{name} line {number}", {"text": document})
+            yield Record(f"{name} line {number}", {"text": document}, is_row=False)
 
 
 def _read_lines(stream: IO[bytes], name: str) -> Iterator[str]:
@@ -235,7 +239,8 @@ def _read_json_lines(lines: Iterable[str], name: str) -> Iterator[Record]:
             value = json.loads(line)
         except json.JSONDecodeError as error:
             value = InvalidRecordError(
-                f"is not valid JSON: {error.msg} (column {error.pos + 1}); write each record as one object on one line"
+                f"is not valid JSON: {error.msg} (column {error.pos + 1}); write each record as one object on one line,"
+                " with double quotes. In Python, use json.dumps(record) instead of str(record)"
             )
         yield Record(f"{name} line {number}", value)
 

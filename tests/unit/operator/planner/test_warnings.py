@@ -235,7 +235,7 @@ def test_repeated_trainer_warning_has_one_event_and_expires() -> None:
     assert not plan_with_warnings(first.status, repeated, step=200).status.warnings
 
 
-@pytest.mark.parametrize("reason", ["WarmupTooLong", "RecordsTooLong", "RecordsSkipped", "BestCheckpointMissing"])
+@pytest.mark.parametrize("reason", ["WarmupTooLong", "RecordsTooLong", "ColumnsUnused", "BestCheckpointMissing"])
 def test_warning_about_the_result_stays_on_a_complete_job(reason: str) -> None:
     complete = plan_with_warnings(status(state=State.COMPLETE), PodWarning(reason=reason, message="Look.")).status
     assert get_cause(plan_with_warnings(complete), reason) == "Look."
