@@ -6,11 +6,13 @@ Standard output has only the job's log, or with --detach only its name.
 import os
 import shlex
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
 
 import typer
+from pydantic import ValidationError
 from rich.text import Text
 
 from ciuic.protocol.units import format_bytes
@@ -23,6 +25,7 @@ from ciuic_cli.views.progress import ProgressReporter
 from ciuic_cli.views.status import render_job
 from deepseekjob import Job, Task
 from deepseekjob.cluster.job_summary import JobSummary, may_have_outputs
+from deepseekjob.cluster.kube import merge_class
 from deepseekjob.cluster.liveness import OperatorMonitor, warn_unless_operator_runs
 from deepseekjob.cluster.machine import Machine, find_root, require_linux
 from deepseekjob.errors import ClientError, NotFoundError
@@ -31,6 +34,7 @@ from deepseekjob.project.values import describe_variable, parse_gpus
 
 from .logs import LinePrinter
 from .options import ClusterOptions, StoreEndpoint, StorePath, StoreSecret
+from .preview import preview_training
 
 DETACHED_EXIT_CODE = 130
 DETACHED_COMMANDS = {"follow": "logs --follow", "stop": "stop"}
@@ -139,7 +143,9 @@ def run_project(
     detach: Annotated[
         bool, typer.Option("--detach", "-d", help="Print the job's name instead of following it.")
     ] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="List the files, and upload and create nothing.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="List the files or preview the training, and create nothing.")
+    ] = False,
     output: Annotated[
         OutputFormat, typer.Option("--output", "-o", help="With --dry-run, print the job as yaml or json.")
     ] = OutputFormat.TABLE,
@@ -221,6 +227,8 @@ def _run_locally(task: Task, alerts: Path | None, dry_run_format: OutputFormat |
         return run_in_foreground(machine, job, alerts, is_resume_forced=task.resume is not None)
     if dry_run_format is not OutputFormat.TABLE:
         print_data(job.body, dry_run_format)
+    else:
+        preview_training(job.body, local_environ=job.environ)
     print_hint(f"Would run {job.body['metadata']['name']} on this machine.")
     return 0
 
@@ -261,6 +269,8 @@ def _print_plan(plan: JobPlan, output: OutputFormat) -> None:
     for dataset in plan.datasets.local:
         print(f"{format_bytes(dataset.manifest.size_bytes):>10}  {dataset.source} (dataset)")
     if plan.upload is None:
+        with suppress(ValidationError):  # The plan has already warned about unknown fields.
+            preview_training(merge_class(plan.job, plan.job_class), plan.datasets.local)
         print_hint(f"Would apply job {plan.name}: {plan.describe()}.")
         return
     files = plan.upload.files

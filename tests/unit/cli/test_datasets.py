@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -15,6 +16,7 @@ from ciuic_agent.project.datasets import fetch_datasets
 from ciuic_agent.project.errors import PreparationError
 from ciuic_api.spec.datasets import DatasetEntry, list_dataset_volumes
 from ciuic_api.wire.agent_config import Dataset, StoreConfig
+from ciuic_cli.commands import preview
 from ciuic_store.backends.base import StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.directory import DirectoryStore
 from deepseekjob.project import datasets
@@ -199,6 +201,29 @@ def test_claim_is_listed_once(data: Data) -> None:
         {"name": volume["name"], "mountPath": "/in", "readOnly": True},
         {"name": volume["name"], "mountPath": "/workspace/out"},
     ]
+
+
+def test_dry_run_previews_only_data_on_this_machine(data: Data) -> None:
+    job = yaml.safe_load((Path(__file__).parents[3] / "deploy/examples/tiny.yaml").read_text())
+    modules = Mock()
+    data.monkeypatch.setattr(preview, "subprocess", modules)
+    data.monkeypatch.setattr(preview, "importlib", modules)
+
+    def run(path: str, options: str = "") -> Any:
+        job["spec"]["training"]["data"] = {"path": path}
+        write_files(data.root, {"job.yaml": yaml.safe_dump(job), "raw/chat.jsonl": "{}"})
+        return data.run(f"--dry-run -f job.yaml {options}")
+
+    for path in ("owner/name", "/volume/chat.jsonl"):
+        result = run(path)
+        assert f"{path} is not on this machine" in result.stderr and "The job needs" in result.stdout
+    modules.run.assert_not_called()
+    for path, options, code in (("raw/chat.jsonl", "", 0), ("/in/chat.jsonl", "--data raw:/in", 1)):
+        modules.run.return_value.returncode = code
+        assert run(path, options).exit_code == code
+        assert str(data.root / "raw/chat.jsonl") in modules.run.call_args.kwargs["input"]
+    modules.util.find_spec.return_value = None
+    assert "trainer is not installed" in run("raw/chat.jsonl").stderr
 
 
 def test_fine_tuning_job_names_local_files(data: Data) -> None:
