@@ -188,7 +188,8 @@ def open_data(
             super().enter(phase)
 
     progress.set_writer(Recorder(env.progress_file, 1))
-    fields = {"data": data, "model": {"pretrained": str(model)} if model else {}}
+    sizes = {"model_type": "llama", "vocab_size": VOCABULARY_SIZE, "hidden_size": 32, "num_hidden_layers": 2}
+    fields = {"data": data, "model": {"pretrained": str(model), "config": sizes} if model else {}}
     try:
         opened = JobData(Training.model_validate(fields), model, env, lines.append)
     except ConfigurationError as error:
