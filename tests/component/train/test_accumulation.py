@@ -60,7 +60,7 @@ def compare_with_one_process() -> None:
                 for router in find_biased_routers(single).values():
                     router.register_forward_hook(
                         lambda router, _, outputs: imbalances.append(
-                            compute_balance_loss(router, outputs[0], outputs[2], len(tokens)) / len(tokens)
+                            compute_balance_loss(router, outputs[0], outputs[2], len(tokens)) / len(outputs[0])
                         )
                     )
                 loss: Any = compute_loss_sum(single, Batch.from_tokens(tokens)) / tokens[:, 1:].numel()

@@ -27,7 +27,9 @@ TOP_K = 2
 def make_skewed_router(scoring_func: ScoringFunc) -> tuple[Any, torch.Tensor]:
     """Return a router that favors the first experts, and an input of shape (tokens, hidden_size)."""
     torch.manual_seed(0)
-    config = build_transformers_config(Model(scoring_func=scoring_func), TOKENS)
+    config = build_transformers_config(
+        Model.model_validate({"preset": "Tiny", "config": {"scoring_func": scoring_func}}), TOKENS
+    )
     gate = (DeepseekV3TopkRouter if scoring_func is ScoringFunc.SIGMOID else DeepseekV2TopkRouter)(config)
     hidden = torch.randn(SAMPLES * TOKENS, config.hidden_size) + 1
     torch.nn.init.normal_(gate.weight, std=0.05)
@@ -47,20 +49,6 @@ def reference_v2_loss(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Tenso
     return total
 
 
-def reference_v2_loss_on_two_devices(logits: torch.Tensor, chosen: torch.Tensor) -> torch.Tensor:
-    """Add equations 26 to 31 of the DeepSeek-V2 paper, with coefficients relative to the expert-level one."""
-    scores = logits.softmax(dim=1)
-    half = EXPERTS // 2
-    max_devices = 1  # The tiny model routes each token to one of two groups.
-    total = reference_v2_loss(logits, chosen)
-    for device in (range(half), range(half, EXPERTS)):
-        f = [EXPERTS / (TOP_K * TOKENS) * sum(int(i in row) for row in chosen.tolist()) for i in device]
-        sent = 2 / (max_devices * TOKENS) * sum(any(i in row for i in device) for row in chosen.tolist())
-        share = sum(scores[t, i] for t in range(TOKENS) for i in device) / TOKENS
-        total = total + (0.05 * sum(f) / half + 0.02 * sent) / 0.003 * share
-    return total
-
-
 def reference_v3_loss(logits: torch.Tensor, _chosen: torch.Tensor) -> torch.Tensor:
     """Compute equations 17 to 20 of the DeepSeek-V3 paper for one sequence, without the coefficient."""
     scores = logits.sigmoid()
@@ -73,20 +61,12 @@ def reference_v3_loss(logits: torch.Tensor, _chosen: torch.Tensor) -> torch.Tens
 
 
 @pytest.mark.parametrize(
-    ("scoring_func", "devices", "paper"),
-    [
-        (ScoringFunc.SOFTMAX, 1, reference_v2_loss),
-        (ScoringFunc.SOFTMAX, 2, reference_v2_loss_on_two_devices),
-        (ScoringFunc.SIGMOID, 1, reference_v3_loss),
-        (ScoringFunc.SIGMOID, 2, reference_v3_loss),
-    ],
+    ("scoring_func", "paper"), [(ScoringFunc.SOFTMAX, reference_v2_loss), (ScoringFunc.SIGMOID, reference_v3_loss)]
 )
-def test_balance_loss_matches_the_paper(
-    scoring_func: ScoringFunc, devices: int, paper: Callable[..., torch.Tensor]
-) -> None:
+def test_balance_loss_matches_the_paper(scoring_func: ScoringFunc, paper: Callable[..., torch.Tensor]) -> None:
     gate, hidden = make_skewed_router(scoring_func)
     logits, _, chosen = gate(hidden)
-    actual = compute_balance_loss(gate, logits, chosen, SAMPLES, devices)
+    actual = compute_balance_loss(gate, logits, chosen, SAMPLES) / TOKENS
     expected = sum(
         (paper(*sample) for sample in zip(logits.split(TOKENS), chosen.split(TOKENS), strict=True)), torch.zeros(())
     )
@@ -190,7 +170,11 @@ def test_published_biases_move_only_on_request(fields: dict[str, Any], rate: flo
 def test_padding_changes_neither_the_load_nor_the_balance_loss(scoring_func: ScoringFunc) -> None:
     def measure(padding_tokens: int) -> tuple[dict[str, list[int]], float]:
         torch.manual_seed(0)
-        training = Training(steps=1, model=Model(scoring_func=scoring_func), aux_loss_coefficient=1)
+        training = Training(
+            steps=1,
+            model=Model.model_validate({"preset": "Tiny", "config": {"scoring_func": scoring_func}}),
+            aux_loss_coefficient=1,
+        )
         model = build_model(build_transformers_config(training.model, TOKENS))
         balance = ExpertBalance(model, training, torch.device("cpu"))
         record = [5 | DOCUMENT_START | NO_LOSS, 6 | NO_LOSS, 7, 8, 1]
@@ -201,7 +185,7 @@ def test_padding_changes_neither_the_load_nor_the_balance_loss(scoring_func: Sco
         loss: Any = balance.take_loss()
         loss.backward()
         balance.reduce_load()
-        return balance.token_counts(), loss.item() / batch.input_ids.numel()
+        return balance.token_counts(), loss.item()
 
     (counts, loss) = measure(0)
     (padded_counts, padded_loss) = measure(9)

@@ -42,8 +42,6 @@ class StepLayout(NamedTuple):
     """Returns the micro-batches of a rank. All ranks have the same number of them."""
     tokens: int
     """The number of tokens in all samples."""
-    padded_tokens: int
-    """The number of tokens in all rows that have a sample, including their padding."""
 
 
 @dataclass(frozen=True)
@@ -66,8 +64,7 @@ class Packer:
         for position in range(cursor, cursor + samples):
             lengths[position] = self.split.count_tokens(order.sample(position))
         ranks = self._pack(lengths)
-        padded_tokens = sum(batch.width for batch in itertools.chain(*ranks) for row in batch.rows if row)
-        return StepLayout(ranks.__getitem__, sum(lengths.values()), padded_tokens)
+        return StepLayout(ranks.__getitem__, sum(lengths.values()))
 
     def read(self, order: SampleOrder, layout: MicroBatch) -> Batch:
         """Read a micro-batch into host memory."""
@@ -86,7 +83,7 @@ class Packer:
             parts = (shares.get_positions(cursor, micro_step, rank) for micro_step in range(shares.micro_steps))
             return [MicroBatch([[position] for position in part], length) for part in parts]
 
-        return StepLayout(list_micro_batches, samples * length, samples * length)
+        return StepLayout(list_micro_batches, samples * length)
 
     def _pack(self, lengths: Mapping[int, int]) -> list[list[MicroBatch]]:
         sizes = self.rank_batch_sizes

@@ -20,10 +20,6 @@ from ciuic_trainer.errors import ConfigurationError
 
 from .parts import find_moe_layers, has_bias
 
-DEVICE_LOSS_WEIGHT = 0.05 / 0.003
-COMMUNICATION_LOSS_WEIGHT = 0.02 / 0.003
-"""The weights of DeepSeek-V2's device-level and communication balance losses, relative to its expert-level loss."""
-
 
 class ExpertLoad(NamedTuple):
     """Summarizes how evenly one step's tokens were routed to the experts, across all ranks."""
@@ -43,7 +39,6 @@ class ExpertBalance:
         self._padding: torch.Tensor | None = None
         """The padding of the latest forward pass. It is kept for the recomputation in the backward pass."""
         self._factor = training.get_aux_loss_coefficient()
-        self._devices = training.expert_parallel
         self._in_forward = False
         self._losses: list[torch.Tensor] = []
         experts = max((router.num_experts for router in self._routers), default=0)
@@ -118,8 +113,8 @@ class ExpertBalance:
                 f" {model.config.model_type} has no balance loss; remove it"
             )
         if aux_loss is not None and self._in_forward and torch.is_grad_enabled():
-            samples, tokens = options["input_ids"].shape
-            self._losses.append(model.config.router_aux_loss_coef * aux_loss * samples * tokens)
+            tokens = options["input_ids"].numel() if self._padding is None else (~self._padding).sum()
+            self._losses.append(model.config.router_aux_loss_coef * aux_loss * tokens)
 
     def _forget_padding(self, _model: Any, _inputs: Any) -> None:
         if not self._in_forward:
@@ -141,60 +136,35 @@ class ExpertBalance:
         if not torch.is_grad_enabled():
             return
         logits, _, expert_indices = outputs
-        samples, tokens, _ = inputs[0].shape
         # Recomputation must repeat the same operations, even though it discards the result.
-        balance = compute_balance_loss(router, logits, expert_indices, samples, self._devices, self._padding)
-        loss = self._factor * tokens * balance
+        loss = self._factor * compute_balance_loss(router, logits, expert_indices, len(inputs[0]), self._padding)
         if self._in_forward:
             self._losses.append(loss)
 
 
 def compute_balance_loss(
-    router: Any,
-    logits: torch.Tensor,
-    expert_indices: torch.Tensor,
-    samples: int,
-    devices: int = 1,
-    padding: torch.Tensor | None = None,
+    router: Any, logits: torch.Tensor, expert_indices: torch.Tensor, samples: int, padding: torch.Tensor | None = None
 ) -> torch.Tensor:
-    """Return the scalar MoE balance loss `sum_i f_i * P_i`, summed over samples.
+    """Return the MoE balance loss `sum_i f_i * P_i` of each sample, times its number of tokens, summed over samples.
 
-    A perfectly balanced sample contributes 1. `logits` has shape (samples * length, experts) and `expert_indices` has
-    shape (samples * length, top_k). f_i is expert i's selection frequency relative to the mean, and P_i is its mean
-    routing probability. DeepSeek-V2 (arXiv:2405.04434) counts the actual selections; DeepSeek-V3 (arXiv:2412.19437)
-    counts the top-k without bias and groups. If the experts are spread over several `devices`, DeepSeek-V2 adds its
-    device-level and communication balance losses. Tokens for which `padding`, of shape (samples, length), is true are
-    left out.
+    `logits` has shape (samples * length, experts) and `expert_indices` has shape (samples * length, top_k). f_i is
+    expert i's selection frequency relative to the mean, and P_i is its mean routing probability. DeepSeek-V2
+    (arXiv:2405.04434) counts the actual selections; DeepSeek-V3 (arXiv:2412.19437) counts the top-k without bias and
+    groups. Tokens for which `padding`, of shape (samples, length), is true are left out, because their number depends
+    on the layout.
     """
+    experts = logits.shape[1]
 
-    def average_tokens(values: torch.Tensor) -> torch.Tensor:
-        if padding is None:
-            return values.mean(dim=1)
-        is_token = ~padding.unsqueeze(2)
-        return (values * is_token).sum(dim=1) / is_token.sum(dim=1).clamp(min=1)
+    def sum_tokens(values: torch.Tensor) -> torch.Tensor:
+        if padding is not None:
+            values = values * ~padding.reshape(-1, 1)
+        return values.view(samples, -1, experts).sum(dim=1)
 
-    is_v3 = has_bias(router)
-    if is_v3:
+    if has_bias(router):
         scores = normalize(logits.sigmoid(), p=1, dim=-1)
         expert_indices = scores.topk(router.top_k, dim=-1, sorted=False).indices
     else:
         scores = logits.softmax(dim=-1)
-    experts = scores.shape[1]
-    is_chosen = _multi_hot(expert_indices, like=scores).view(samples, -1, experts)
-    frequency = average_tokens(is_chosen) * (experts / expert_indices.shape[1])
-    probability = average_tokens(scores.view(samples, -1, experts))
-    total = (frequency * probability).sum()
-    if devices == 1 or is_v3:
-        return total
-    is_sent = is_chosen.view(samples, -1, devices, experts // devices).amax(dim=3)
-    max_devices_per_token: int = min(router.top_k, devices, router.topk_group * max(1, devices // router.num_group))
-    load = frequency.view(samples, devices, -1).mean(dim=2)
-    traffic = average_tokens(is_sent) * (devices / max_devices_per_token)
-    weights = DEVICE_LOSS_WEIGHT * load + COMMUNICATION_LOSS_WEIGHT * traffic
-    device_losses = weights * probability.view(samples, devices, -1).sum(dim=2)
-    return total + device_losses.sum()
-
-
-def _multi_hot(expert_indices: torch.Tensor, *, like: torch.Tensor) -> torch.Tensor:
-    """Return a multi-hot mask of the selected experts, of shape (tokens, experts)."""
-    return torch.zeros_like(like).scatter_(1, expert_indices, 1.0)
+    selections = sum_tokens(torch.zeros_like(scores).scatter_(1, expert_indices, 1.0))
+    frequency = experts * normalize(selections, p=1, dim=-1)
+    return (frequency * sum_tokens(scores)).sum()
