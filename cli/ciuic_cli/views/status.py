@@ -234,7 +234,7 @@ def _list_inputs(job: JobSummary) -> _Rows:
     if job.data:
         yield "data", Text(", ".join(job.data))
     if job.settings:
-        yield "training", Text(job.settings)
+        yield "settings", Text(job.settings)
     if job.steps_per_epoch:
         text = format_count(job.steps_per_epoch, "step")
         if job.records_per_epoch:

@@ -118,7 +118,7 @@ def test_training_starts_from_pretrained_weights(
 
 def test_oversized_model_is_rejected_before_it_is_built(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     fields = training(
-        data, model={"preset": "DeepSeek-V2-Lite", "config": {"vocab_size": 200_000}}, sequenceLength=4096, **SHORT_RUN
+        data, model={"preset": "DeepSeek-V2-Lite", "config": {"vocab_size": 200_000}}, learningRate={}, **SHORT_RUN
     )
     with job(context, tmp_path, fields) as running:
         attempt = running.start(1)

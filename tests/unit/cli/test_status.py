@@ -229,7 +229,7 @@ def test_status_shows_the_model_and_the_size_of_an_epoch() -> None:
     body["spec"]["training"]["model"] = {"pretrained": "org/model"}
     body["status"]["progress"] |= {"recordsPerEpoch": 95, "stepsPerEpoch": 24}
     lines = {" ".join(line.split()) for line in render(summarize_job(body, [])).splitlines()}
-    assert {"model org/model", "epoch 95 records in 24 steps"} <= lines
+    assert {"model org/model", "settings Full", "epoch 95 records in 24 steps"} <= lines
 
 
 def test_truncated_pod_list_keeps_unhealthy_pods() -> None:
