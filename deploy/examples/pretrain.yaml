@@ -41,9 +41,6 @@ spec:
     eval:
       everySteps: 500
       batches: 16
-    snapshots:
-      everySteps: 10 # in-memory snapshots for fast restarts: 66 GiB per pod for this model
-    checkpointEverySteps: 200 # checkpoints are uploaded to S3 in the background
 
   checkpoint:
     path: s3://my-bucket/deepseek-ckpts

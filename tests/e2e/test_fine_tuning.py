@@ -46,7 +46,7 @@ def fine_tune(
             commit = mirror.publish(pretrained)
             env = [{"name": "HF_ENDPOINT", "value": mirror.url}, {"name": "OMP_NUM_THREADS", "value": "1"}]
             changes = {
-                "training": training,
+                "training": {"snapshots": {"everySteps": 10}, **training},
                 "checkpoint": {"path": f"s3://{jobs.S3_BUCKET}/e2e", "run": run_name, "secretName": "s3"},
                 "podTemplate": {"spec": {"containers": [{"name": "trainer", "env": env}]}},
             }

@@ -47,3 +47,14 @@ async def test_job_checkpoints_to_the_store_and_resumes_exactly(
     log = job.agents[0].log
     assert re.findall(r"rank 0: (fetched|reads) checkpoint", log) == ["fetched", "reads"]
     assert log.count("continues after step 2") == 2
+
+
+async def test_request_stores_one_checkpoint(
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, run: CheckpointRepository, tmp_path: Path
+) -> None:
+    training = {"steps": 3, "data": {"path": str(corpus.tokens(tmp_path, 257))}, "eval": {"everySteps": 0}}
+    settings: dict[str, Any] = {"command": (), "training": training, "ranks_per_node": 2, "memory_tier_bytes": 1}
+    settings |= {"store": s3.config(), "environment": s3.environment(), "checkpoint_every_steps": 100}
+    job = Job(agent_server, new_agent, tmp_path, s3, slots=(0,), agents=(new_agent(0, **settings),))
+    await train_to_the_end(job, run, CheckpointId(3, 1), None, save_request="now")
+    assert sorted(run.list_checkpoints()) == [CheckpointId(1, 1), CheckpointId(3, 1)]

@@ -17,7 +17,7 @@ def prefork() -> bool:
 
 
 async def train_to_the_end(
-    job: Job, run: CheckpointRepository, last: CheckpointId, restore: CheckpointId | None
+    job: Job, run: CheckpointRepository, last: CheckpointId, restore: CheckpointId | None, **fields: Any
 ) -> Any:
     """Run the attempt that ends with the checkpoint `last`, and return the digests of each rank's state in the
     store."""
@@ -26,7 +26,7 @@ async def train_to_the_end(
     await job.quiesce(attempt)
     ready = await job.wait_for_report(0, "a rendezvous", lambda report: report.rendezvous)
     job.lineage += (attempt_link(attempt, attempt - 1 or None, restore),)
-    directive = start_directive(attempt, ready.rendezvous, 0, restore, "Store", job.lineage)
+    directive = start_directive(attempt, ready.rendezvous, 0, restore, "Store", job.lineage, **fields)
     await job.agent_server.send_directive(agent.incarnation, directive)
     report = await job.wait_for_report(
         0, "the ranks exit", lambda r: r.attempt == attempt and (r.failure or has_exited(r))

@@ -187,7 +187,7 @@ def test_automatic_saves_leave_small_shared_memory_to_the_script(project: Path) 
 @pytest.mark.suite("components")
 def test_trainer_keeps_snapshots_on_disk_with_small_shared_memory(project: Path) -> None:
     require(Need.MOUNTS)
-    arguments = write_job(project, training={"steps": 10_000, "snapshots": {"everySteps": 2}})
+    arguments = write_job(project, training={"steps": 10_000})
     with start_run(project, *arguments, program=WITH_SMALL_SHM) as run:
         run.wait_until(lambda job: job.last_checkpoint)
         assert list(run.machine.root.rglob("*-disk/snapshots/*")), run.output

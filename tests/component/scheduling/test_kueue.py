@@ -90,7 +90,7 @@ class Team:
         else:
             environment |= build_fake_trainer_environ("train-per-attempt", 13)
             spec["training"] = {"steps": 100}
-        spec["training"] = spec["training"] | {"checkpointEverySteps": 1000}
+        spec["training"] |= {"checkpointEverySteps": 1000, "snapshots": {"everySteps": 10}}
         containers = [{"name": "trainer", "resources": {"limits": {GPU: gpus}}}]
         job.apply(checkpoint=checkpoint, podTemplate={"spec": {"containers": containers}}, **spec)
         if name not in self.kubelets:
