@@ -1,11 +1,11 @@
 """Chooses the micro-batch size and sequence length for `Auto` settings, and checks that training and snapshots fit in
 memory."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
-from ciuic_api.training.memory_estimate import MemoryBudget, find_memory_error, resolve_auto_sizes
+from ciuic_api.training.memory_estimate import MemoryBudget, find_memory_error, find_memory_warning, resolve_auto_sizes
 from ciuic_api.training.snapshot_layout import REPLICA_BUFFERS, SnapshotLayout
 from ciuic_api.training.spec import Training
 from ciuic_store.snapshots.memory_tier import REPLICAS, MemoryTier
@@ -14,8 +14,17 @@ from ciuic_trainer.data.dataset import Split, TokenFiles, max_sequence_length
 from ciuic_trainer.errors import ConfigurationError
 
 
-def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEnv, available: MemoryBudget) -> Training:
-    """Replace `Auto` sizes with values that fit in memory, or raise ConfigurationError."""
+def fit_to_memory(
+    training: Training,
+    sources: Sequence[TokenFiles],
+    env: RankEnv,
+    available: MemoryBudget,
+    warn: Callable[[str], None],
+) -> Training:
+    """Replace `Auto` sizes with values that fit in memory, and warn on rank 0 if the estimate is still too high.
+
+    Raises ConfigurationError if the training state alone does not fit.
+    """
     # The data cursor in a checkpoint is only valid for the same sequence length.
     if training.sequence_length == "Auto" and env.restore is not None:
         saved_length = read_run_metadata(env, env.restore).sequence_length
@@ -24,16 +33,16 @@ def fit_to_memory(training: Training, sources: Sequence[TokenFiles], env: RankEn
     if training.eval.every_steps and training.eval.path is None:
         splits.append(Split.HELD_OUT)
     longest = max_sequence_length(sources, splits)
-    if env.min_world_size < env.world_size:
-        # Check the smallest size of an elastic job now, instead of failing when a node is lost.
-        smallest = resolve_auto_sizes(training, env.min_world_size, available, longest)
-        if message := find_memory_error(smallest, env.min_world_size, available):
-            raise ConfigurationError(f"elastic.minNodes is too low: on {env.min_world_size} ranks, {message}")
-        training = training.model_copy(update={"sequence_length": smallest.sequence_length})
-    training = resolve_auto_sizes(training, env.world_size, available, longest)
-    if message := find_memory_error(training, env.world_size, available):
+    # Check the smallest size of an elastic job now, instead of failing when a node is lost.
+    smallest = resolve_auto_sizes(training, env.min_world_size, available, longest)
+    if message := find_memory_error(smallest, env.min_world_size, available):
+        if env.min_world_size < env.world_size:
+            message = f"elastic.minNodes is too low: on {env.min_world_size} ranks, {message}"
         raise ConfigurationError(message)
-    return training
+    if env.rank == 0 and (message := find_memory_warning(smallest, env.min_world_size, available)):
+        warn(message)
+    training = training.model_copy(update={"sequence_length": smallest.sequence_length})
+    return resolve_auto_sizes(training, env.world_size, available, longest)
 
 
 def free_snapshot_memory(env: RankEnv, layout: SnapshotLayout) -> None:

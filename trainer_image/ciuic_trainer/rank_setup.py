@@ -24,6 +24,7 @@ from ciuic_api.training.spec import Training
 from ciuic_store.snapshots.disk import measure_disk_room
 from ciuic_trainer.engine.device import Device, find_vendor
 from ciuic_trainer.errors import ResourceError
+from ciuic_trainer.kernels.varlen_attention import has_kernel
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """The collective timeout is a last resort for unmonitored ranks. The watchdog detects hangs earlier, within 90
@@ -42,10 +43,10 @@ def measure_available_memory(device: Device, env: RankEnv, training: Training) -
     safe = min(host, int(NODE_MEMORY_FRACTION * psutil.virtual_memory().total) // env.local_world_size)
     file_bytes = estimate_file_bytes(training, env.world_size) * env.local_world_size
     disk = measure_disk_room(env.snapshot_disk_dir, env.disk_limit_bytes, file_bytes) // env.local_world_size
-    device_bytes = host if device.is_cpu else device.module.mem_get_info()[1]
-    minimum_bytes = torch.tensor([host, safe, device_bytes, disk], device=device.torch)
+    free, total = (0, 0) if device.is_cpu else device.module.mem_get_info()
+    minimum_bytes = torch.tensor([host, safe, free, total, disk], device=device.torch)
     torch.distributed.all_reduce(minimum_bytes, op=torch.distributed.ReduceOp.MIN)
-    on_host, safe, on_device, on_disk = minimum_bytes.tolist()
+    on_host, safe, free, total, on_disk = minimum_bytes.tolist()
     snapshots = None
     if env.saves_state:
         volume_bytes = env.memory_tier_bytes // env.local_world_size if env.memory_tier_bytes else None
@@ -54,8 +55,9 @@ def measure_available_memory(device: Device, env: RankEnv, training: Training) -
         )
     return MemoryBudget(
         host=on_host,
-        device=None if device.is_cpu else on_device,
-        dense_mask=not device.has_varlen_attention,
+        device=None if device.is_cpu else total,
+        device_in_use=total - free,
+        dense_mask=not (device.has_varlen_attention and has_kernel()),
         snapshots=snapshots,
     )
 

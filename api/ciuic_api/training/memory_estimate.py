@@ -39,9 +39,11 @@ tensors."""
 GRADIENT_BYTES = 4
 MAX_LOGITS_PER_CHUNK = 2**28
 """A micro-batch with more logits than this computes its loss in chunks. A chunk takes 3.5 GiB at its peak in bf16."""
-AUTO_MEMORY_FRACTION = 0.8
-"""The fraction of device memory that `Auto` sizes can use. The rest is reserved for library buffers and
+USABLE_DEVICE_FRACTION = 0.9
+"""An estimate fits if it needs at most this share of the free device memory. The rest is for library buffers and
 fragmentation."""
+USABLE_CPU_FRACTION = 0.8
+"""The same for training on a CPU, where the rest must also hold the process itself."""
 MIN_AUTO_SEQUENCE_LENGTH = 512
 """The shortest sequence length that is suggested, or selected by `Auto`, to save memory."""
 HOST = {"device": "cpu"}
@@ -68,7 +70,7 @@ class Estimate:
     """The estimated peak memory of one rank, in bytes."""
 
     weights: int
-    """The bytes for this rank's weight partition, plus a full copy below ZeRO stage 3 or the second partition of
+    """The bytes for this rank's weight partition, plus a full copy that stays gathered or the second partition of
     hpZ."""
     gradients: int
     """The bytes for this rank's gradient partition, plus a full copy if stage 1 accumulates gradients."""
@@ -116,6 +118,8 @@ class MemoryBudget:
     """The rank's share of the container's memory in bytes, for training and snapshots together."""
     device: int | None = None
     """The accelerator memory in bytes, or None if the rank trains on the CPU."""
+    device_in_use: int = 0
+    """The bytes of `device` that the driver, the libraries and other processes have already taken."""
     dense_mask: bool = False
     """Whether the accelerator lacks variable-length attention."""
     snapshots: SnapshotSpace | None = None
@@ -148,17 +152,20 @@ class MemoryBudget:
         margin_bytes = self.snapshots.margin_bytes if self.snapshots else 0
         return max(0, self.host - margin_bytes - self.sum_host_bytes(needed))
 
-    def describe_exceeded_limits(self, needed: Estimate) -> str:
-        """Describe the memory limits that training alone exceeds. Return an empty string if it fits.
-
-        The overhead on the host is an assumption, so it takes room from snapshots but does not count here.
-        """
+    def subtract_margin(self) -> "MemoryBudget":
+        """Return the part of the memory that an estimate may fill."""
         if self.device is None:
-            return format_bytes(self.host) if needed.device + needed.on_host > self.host else ""
+            return replace(self, host=int(USABLE_CPU_FRACTION * self.host))
+        return replace(self, device=int(USABLE_DEVICE_FRACTION * (self.device - self.device_in_use)))
+
+    def describe_exceeded_limits(self, device_bytes: int, offloaded_bytes: int) -> str:
+        """Describe the memory limits that these sizes exceed. Return an empty string if they fit."""
+        if self.device is None:
+            return format_bytes(self.host) if device_bytes + offloaded_bytes > self.host else ""
         exceeded = []
-        if needed.device > self.device:
+        if device_bytes > self.device:
             exceeded.append(f"{format_bytes(self.device)} of device memory")
-        if needed.on_host > self.host:
+        if offloaded_bytes > self.host:
             exceeded.append(f"{format_bytes(self.host)} of host memory")
         return " and ".join(exceeded)
 
@@ -176,11 +183,11 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
 
     # The rank's part of the training state.
     weights = math.ceil(model.parameters / world_size) * element_bytes
-    if not _partitions_weights(training):
-        weights += model.parameters * element_bytes
     if zero.zero_hpz_partition_size > 1:
         weights += model.parameters // zero.zero_hpz_partition_size * element_bytes
     trainable = training.count_trainable_parameters(model.parameters)
+    if keeps_weights_gathered(training):  # A single rank uses its frozen weights in place.
+        weights += (model.parameters if world_size > 1 else trainable) * element_bytes
     trained_share = math.ceil(trainable / world_size)
     gradients = trained_share * GRADIENT_BYTES
     optimizer = trained_share * STATE_BYTES
@@ -204,10 +211,15 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
     accumulates = training.get_micro_steps() > 1 or training.accumulation.mode is not AccumulationMode.FIXED
     if zero.stage < 2 and accumulates:
         gradients += trainable * GRADIENT_BYTES
-    bucket = min(int(zero.reduce_bucket_size or BUCKET_ELEMENTS), model.parameters)
+    bucket = min(int(zero.reduce_bucket_size or BUCKET_ELEMENTS), trainable)
+    largest_gradient = min(model.largest_weight, trainable)
     reduction_bytes = 4 if config.settings.communication_data_type == "fp32" else 2
     has_mask = training.document_masking and (cpu or dense_mask or is_fp32 or training.deterministic)
-    gathered, activations = _estimate_pass_bytes(training, element_bytes, has_mask=has_mask, cpu=cpu)
+    peak_parameters, activations = _estimate_pass(training, element_bytes, has_mask=has_mask, cpu=cpu)
+    gathered = min(peak_parameters, trainable) * element_bytes
+    is_remote = world_size > 1 or zero.offload_param.device is not OffloadDevice.NONE
+    if is_remote and not keeps_weights_gathered(training):
+        gathered += peak_parameters * element_bytes
 
     host_overhead = PROCESS_BYTES
     if training.model.pretrained is not None:
@@ -216,7 +228,7 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
         weights=weights,
         gradients=gradients,
         optimizer=optimizer,
-        buckets=(bucket + max(bucket, model.largest_weight)) * reduction_bytes,
+        buckets=(bucket + max(bucket, largest_gradient)) * reduction_bytes,
         gathered=gathered,
         activations=activations,
         on_host=on_host,
@@ -234,8 +246,8 @@ def estimate_file_bytes(training: "Training", world_size: int) -> int:
     return size_bytes
 
 
-def _estimate_pass_bytes(training: "Training", element_bytes: int, *, has_mask: bool, cpu: bool) -> tuple[int, int]:
-    """Return `Estimate.gathered` and `Estimate.activations`.
+def _estimate_pass(training: "Training", element_bytes: int, *, has_mask: bool, cpu: bool) -> tuple[int, int]:
+    """Return the number of parameters that are in use at the peak of a pass, and `Estimate.activations`.
 
     The backward pass peaks in the largest layer or in the loss.
     """
@@ -244,7 +256,7 @@ def _estimate_pass_bytes(training: "Training", element_bytes: int, *, has_mask: 
     embedding = model.vocabulary_size * model.hidden_size
     layer = 2 * element_bytes * tokens * model.layer_activations
     loss = estimate_logits_bytes(min(tokens * model.vocabulary_size, MAX_LOGITS_PER_CHUNK), element_bytes)
-    if tokens * model.vocabulary_size > MAX_LOGITS_PER_CHUNK:
+    if training.lora is None and tokens * model.vocabulary_size > MAX_LOGITS_PER_CHUNK:
         loss += embedding * GRADIENT_BYTES  # The head's gradient is summed over the chunks in fp32.
     if layer + 2 * element_bytes * model.layer_parameters > loss + 2 * element_bytes * embedding:
         peak = layer
@@ -253,15 +265,10 @@ def _estimate_pass_bytes(training: "Training", element_bytes: int, *, has_mask: 
         peak = loss
         peak_parameters = embedding
 
-    gathered = 0
-    if training.lora is None:  # The weights have gradients.
-        gathered += peak_parameters * element_bytes
-    if _partitions_weights(training):
-        gathered += peak_parameters * element_bytes
-
     layer_inputs = tokens * model.layers * model.hidden_size * element_bytes
     mask = estimate_mask_bytes(training, element_bytes) if has_mask else 0
-    return gathered, layer_inputs + peak + mask + _estimate_kept_bytes(training, element_bytes, layer + mask, cpu=cpu)
+    kept = _estimate_kept_bytes(training, element_bytes, layer + mask, cpu=cpu)
+    return peak_parameters, layer_inputs + peak + mask + kept
 
 
 def _estimate_kept_bytes(training: "Training", element_bytes: int, layer_bytes: int, *, cpu: bool) -> int:
@@ -269,10 +276,10 @@ def _estimate_kept_bytes(training: "Training", element_bytes: int, layer_bytes: 
     if training.activation_checkpointing is not ActivationCheckpointing.DISABLED:
         return 0
     model = training.model.dimensions(training.expert_parallel)
-    if cpu and training.model.config is None:  # CPUs have no fused kernel for latent attention, so its scores are kept.
+    if cpu and training.model.get_preset():  # CPUs have no fused kernel for latent attention, so its scores are kept.
         scores = count_micro_batch_tokens(training) * training.get_sequence_length()
         layer_bytes += scores * training.model.architecture().num_attention_heads * 4
-    if _partitions_weights(training):  # Autograd keeps views of the gathered weights, so ZeRO cannot free them.
+    if not keeps_weights_gathered(training):  # Autograd keeps views of the gathered weights, so ZeRO cannot free them.
         layer_bytes += model.layer_parameters * element_bytes
     return model.layers * layer_bytes
 
@@ -323,20 +330,16 @@ def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudg
     layout = budget.place_snapshots(budget.estimate(training, world_size))
     snapshot_bytes = layout.memory_bytes if layout else 0
     budget = replace(budget, host=budget.host - snapshot_bytes, snapshots=None)
-    if budget.device is None:
-        usable = replace(budget, host=int(AUTO_MEMORY_FRACTION * budget.host))
-    else:
-        usable = replace(budget, device=int(AUTO_MEMORY_FRACTION * budget.device))
     if training.sequence_length == "Auto":
         lengths = _candidate_lengths(min(longest, training.model.max_sequence_length()))
         training = _select_first_fit(
-            [training.model_copy(update={"sequence_length": length}) for length in lengths], world_size, usable
+            [training.model_copy(update={"sequence_length": length}) for length in lengths], world_size, budget
         )
     if training.micro_batch_size == "Auto":
         samples = training.get_micro_steps()
         divisors = (number for number in range(1, samples + 1) if samples % number == 0)
         training = _select_first_fit(
-            [_regroup_batches(training, micro_steps) for micro_steps in divisors], world_size, usable
+            [_regroup_batches(training, micro_steps) for micro_steps in divisors], world_size, budget
         )
     if training.activation_checkpointing is ActivationCheckpointing.AUTO:
         choices = [ActivationCheckpointing.DISABLED, ActivationCheckpointing.ALWAYS]
@@ -344,7 +347,7 @@ def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudg
             choices.remove(
                 ActivationCheckpointing.DISABLED
             )  # The largest micro-batch is not known before it is measured.
-        training = _select_first_fit([_with_checkpointing(training, choice) for choice in choices], world_size, usable)
+        training = _select_first_fit([_with_checkpointing(training, choice) for choice in choices], world_size, budget)
     return training
 
 
@@ -366,8 +369,8 @@ def _select_first_fit(candidates: Sequence["Training"], world_size: int, budget:
     return next((candidate for candidate in candidates if _fits(candidate, world_size, budget)), candidates[-1])
 
 
-def suggest_remedies(training: "Training", world_size: int, budget: MemoryBudget) -> list[str]:
-    """Suggest alternative configuration changes, each of which would make training fit in memory."""
+def _suggest_remedies(training: "Training", world_size: int, budget: MemoryBudget) -> str:
+    """Describe alternative configuration changes, each of which would make the estimate fit in memory."""
 
     def sized(samples: int, length: int) -> "Training":
         return training.model_copy(update={"micro_batch_size": samples, "sequence_length": length})
@@ -395,12 +398,14 @@ def suggest_remedies(training: "Training", world_size: int, budget: MemoryBudget
         ranks *= 2
     if _fits(training, ranks, budget):
         suggestions.append(f"{ranks} ranks instead of {world_size}")
-    return suggestions
+    if not suggestions:
+        return "choose a smaller model, training.lora, or more ranks with more memory"
+    return f"it should fit with {' or '.join(suggestions)}"
 
 
 def find_model_size_error(training: "Training", world_size: int) -> str | None:
     """Return an error message if an MoE model is too large to train without expert parallelism, otherwise None."""
-    if training.expert_parallel != 1 or training.model.config is not None:
+    if training.expert_parallel != 1 or not training.model.get_preset():
         return None
     model = training.model.dimensions()
     if model.parameters <= MAX_PARAMETERS_WITHOUT_EXPERT_PARALLELISM:
@@ -416,16 +421,25 @@ def find_model_size_error(training: "Training", world_size: int) -> str | None:
 
 
 def find_memory_error(training: "Training", world_size: int, budget: MemoryBudget) -> str | None:
-    """Return an error message with suggested fixes if training does not fit in memory, otherwise None."""
+    """Return an error with remedies if the weights and the optimizer's state, whose sizes are exact, cannot fit."""
     if message := find_model_size_error(training, world_size):
         return message
     needed = budget.estimate(training, world_size)
-    if not (exceeded := budget.describe_exceeded_limits(needed)):
+    if not (exceeded := budget.describe_exceeded_limits(needed.weights + needed.optimizer, needed.on_host)):
         return None
-    remedy = "choose a smaller model, or more ranks with more memory"
-    if suggestions := suggest_remedies(training, world_size, budget):
-        remedy = f"it would fit with {' or '.join(suggestions)}"
-    return f"training needs about {needed}, but each rank has only {exceeded}; {remedy}"
+    remedies = _suggest_remedies(training, world_size, budget)
+    return f"training needs about {needed}, but each rank has only {exceeded}; {remedies}"
+
+
+def find_memory_warning(training: "Training", world_size: int, budget: MemoryBudget) -> str | None:
+    """Return a warning with remedies if the estimate does not fit in the free memory, less the margin."""
+    needed = budget.estimate(training, world_size)
+    if not (exceeded := budget.subtract_margin().describe_exceeded_limits(needed.device, needed.on_host)):
+        return None
+    return (
+        f"Training may run out of memory at world size {world_size}: it needs about {format_bytes(needed.device)} per"
+        f" rank, and can safely use {exceeded}. If it fails, {_suggest_remedies(training, world_size, budget)}."
+    )
 
 
 def _regroup_batches(training: "Training", micro_steps: int) -> "Training":
@@ -439,12 +453,19 @@ def _regroup_batches(training: "Training", micro_steps: int) -> "Training":
 
 def _fits(training: "Training", world_size: int, budget: MemoryBudget) -> bool:
     needed = budget.estimate(training, world_size)
-    return not budget.describe_exceeded_limits(needed)
+    return not budget.subtract_margin().describe_exceeded_limits(needed.device, needed.on_host)
 
 
-def _partitions_weights(training: "Training") -> bool:
-    """Return whether the weights are partitioned across ranks and gathered on demand (ZeRO stage 3)."""
-    return training.zero().stage == 3
+def keeps_weights_gathered(training: "Training") -> bool:
+    """Return whether each rank holds all weights from one update to the next, instead of gathering each layer."""
+    zero = training.zero()
+    if zero.stage < 3:
+        return True
+    is_offloaded = zero.offload_param.device is not OffloadDevice.NONE
+    if is_offloaded or training.expert_parallel > 1 or zero.zero_hpz_partition_size > 1:
+        return False
+    # Without recomputation, autograd holds all weights anyway.
+    return training.activation_checkpointing is ActivationCheckpointing.DISABLED
 
 
 def _with_stage_3(training: "Training", offloads: dict[str, dict[str, str]]) -> "Training":
@@ -457,7 +478,7 @@ def _with_stage_3(training: "Training", offloads: dict[str, dict[str, str]]) -> 
 
 def _format_zero_settings(training: "Training", offloads: dict[str, dict[str, str]]) -> str:
     """Format the ZeRO settings that the user must change to get stage 3 with the given offloads."""
-    stage = [] if _partitions_weights(training) else ["stage: 3"]
+    stage = [] if training.zero().stage == 3 else ["stage: 3"]
     if not offloads:
         return ", ".join(stage or ["no offload"])
     target = ", ".join(f"{key}: {value}" for key, value in next(iter(offloads.values())).items())

@@ -46,6 +46,17 @@ def test_snapshots_move_to_the_disk_and_resume_exactly(context: ForkServerContex
         open_verified(tier, CheckpointId(4, 3))[0].close()
 
 
+def test_job_trains_with_a_warning_if_only_the_estimate_is_too_high(
+    context: ForkServerContext, data: Path, tmp_path: Path
+) -> None:
+    training = {"steps": 1, "data": {"path": str(data)}, "eval": {"everySteps": 0}}
+    with job(context, tmp_path, training, world_size=1, memory_every=0, checkpoint_every=0) as running:
+        needed = estimate_memory(running.training, 1, cpu=True)
+        attempt = running.start(1, memory_limit_bytes=needed.weights + needed.optimizer)
+        assert attempt.wait() == (0,), attempt.outputs()
+        assert [warning["reason"] for warning in attempt.records("warning")] == ["MemoryLow"]
+
+
 def fail_first_uploads() -> None:
     """Let the first upload of each checkpoint fail on rank 1, and let no rank repeat one that has succeeded."""
     put_shard = CheckpointRepository.put_shard

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.training.memory_estimate import AUTO_MEMORY_FRACTION, MIN_AUTO_SEQUENCE_LENGTH, estimate_memory
+from ciuic_api.training.memory_estimate import MIN_AUTO_SEQUENCE_LENGTH, USABLE_CPU_FRACTION, estimate_memory
 from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.ranks import job
 
@@ -35,7 +35,7 @@ def test_auto_sequence_length_is_kept_after_a_restart(context: ForkServerContext
     }
     with job(context, tmp_path, training, memory_every=2) as running:
         shortest = estimate_memory(running.training, RANKS, cpu=True)
-        rank_bytes = int(1.01 * shortest.device / AUTO_MEMORY_FRACTION) + 3 * shortest.shard
+        rank_bytes = int(1.01 * shortest.device / USABLE_CPU_FRACTION) + 3 * shortest.shard
         first = running.start(1, patch=partial(limit_memory_of_rank_1, RANKS * rank_bytes))
         assert first.wait() == (0, 0), first.outputs()
         assert f"micro-batch size 1, sequence length {MIN_AUTO_SEQUENCE_LENGTH} and" in first.output(0)

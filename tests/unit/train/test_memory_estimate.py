@@ -1,6 +1,6 @@
 """Tests the per-rank memory estimate and its error messages. Component tests compare it with real allocations."""
 
-import re
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -10,6 +10,7 @@ from ciuic_api.training.memory_estimate import (
     MemoryBudget,
     estimate_memory,
     find_memory_error,
+    find_memory_warning,
     find_model_size_error,
     resolve_auto_sizes,
 )
@@ -19,13 +20,13 @@ from ciuic_api.training.spec import Training
 
 
 def training(**fields: Any) -> Training:
-    lite = {"steps": 1, "model": {"preset": "DeepSeek-V2-Lite"}, "sequenceLength": 4096}
+    lite = {"steps": 1, "model": {"preset": "DeepSeek-V2-Lite"}, "sequenceLength": 4096, "microBatchSize": 4}
     return Training.model_validate(lite | fields).resolve(2)
 
 
-def make_budget(device: int, host: int = 1000) -> MemoryBudget:
+def make_budget(device: float, host: int = 1000) -> MemoryBudget:
     """Build a memory budget from sizes in GiB."""
-    return MemoryBudget(host=host * GIB, device=device * GIB)
+    return MemoryBudget(host=host * GIB, device=int(device * GIB))
 
 
 def test_state_is_divided_by_the_ranks_and_activations_are_not() -> None:
@@ -61,7 +62,7 @@ def test_7b_model_with_32k_tokens_fits_80_gb(ranks: int) -> None:
     config = {"model_type": "qwen2", "vocab_size": 152064, "hidden_size": 3584, "num_hidden_layers": 28}
     config |= {"intermediate_size": 18944, "num_attention_heads": 28, "num_key_value_heads": 4}
     fields = training(model={"config": config}, sequenceLength=32768, microBatchSize=1)
-    assert find_memory_error(fields, ranks, make_budget(50)) is None
+    assert find_memory_warning(fields, ranks, make_budget(50)) is None
 
 
 @pytest.mark.parametrize(
@@ -106,11 +107,11 @@ def test_below_stage_3_each_rank_has_all_weights() -> None:
     gathered, whole = (estimate_memory(fields, 8, cpu=False) for fields in (training(), two))
     assert whole.weights - gathered.weights == pytest.approx(2 * 15.7e9, rel=0.01)
     assert (whole.optimizer, whole.gradients) == (gathered.optimizer, gathered.gradients)
-    assert " or stage: 3 in training.deepspeed.zero_optimization or " in (
-        find_memory_error(two, 8, make_budget(70)) or ""
+    assert " with stage: 3 in training.deepspeed.zero_optimization or " in (
+        find_memory_warning(two, 8, make_budget(70)) or ""
     )
     both = "with stage: 3, offload_optimizer: {device: cpu} in training.deepspeed.zero_optimization"
-    assert both in (find_memory_error(two, 8, make_budget(40)) or "")
+    assert both in (find_memory_warning(two, 8, make_budget(40)) or "")
 
 
 def test_with_expert_parallelism_a_rank_gathers_its_share_of_the_experts() -> None:
@@ -122,55 +123,60 @@ def test_with_expert_parallelism_a_rank_gathers_its_share_of_the_experts() -> No
 
 
 def test_error_suggests_settings_that_fit() -> None:
-    assert find_memory_error(training(), 64, make_budget(80)) is None
-    error_text = find_memory_error(training(), 8, make_budget(40)) or ""
-    assert "but each rank has only 40 GiB of device memory; it would fit with " in error_text
+    assert find_memory_warning(training(), 64, make_budget(80)) is None
+    error_text = find_memory_warning(training(), 8, make_budget(40)) or ""
+    assert "can safely use 36 GiB of device memory. If it fails, it should fit with " in error_text
     assert "offload_optimizer: {device: cpu}" in error_text and " or 16 ranks instead of 8" in error_text
-    assert "more ranks with more memory" in (find_memory_error(training(), 2, make_budget(1)) or "")
+    assert "more ranks with more memory" in (find_memory_warning(training(), 2, make_budget(1)) or "")
 
 
 def test_offloaded_state_must_fit_in_host_memory() -> None:
     """15.7 billion parameters on 8 ranks: 36.6 GiB of each rank are offloaded."""
     offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})
-    assert find_memory_error(offloads, 8, make_budget(40, host=37)) is None
+    assert find_memory_warning(offloads, 8, make_budget(40, host=37)) is None
     error_text = find_memory_error(offloads, 8, make_budget(40, host=36)) or ""
-    assert "; on the host 36.57 GiB, but each rank has only 36 GiB of host memory; it would fit with " in error_text
+    assert "; on the host 36.57 GiB, but each rank has only 36 GiB of host memory; it should fit with " in error_text
     assert (
         "offload_optimizer: {device: nvme, nvme_path: /cache}" in error_text
         and " or 16 ranks instead of 8" in error_text
     )
-    assert "no offload in training.deepspeed" in (find_memory_error(offloads, 8, make_budget(80, host=36)) or "")
-    both = find_memory_error(offloads, 8, make_budget(12, host=36)) or ""
-    assert ", but each rank has only 12 GiB of device memory and 36 GiB of host memory; " in both
+    assert "no offload in training.deepspeed" in (find_memory_warning(offloads, 8, make_budget(80, host=36)) or "")
+    both = find_memory_error(offloads, 8, make_budget(3, host=36)) or ""
+    assert ", but each rank has only 3 GiB of device memory and 36 GiB of host memory; " in both
 
 
 def test_offload_is_suggested_only_if_the_host_has_enough_memory() -> None:
-    assert "{device: cpu}" in (find_memory_error(training(), 8, make_budget(40, host=37)) or "")
-    assert "{device: cpu}" not in (find_memory_error(training(), 8, make_budget(40, host=36)) or "")
+    assert "{device: cpu}" in (find_memory_warning(training(), 8, make_budget(40, host=37)) or "")
+    assert "{device: cpu}" not in (find_memory_warning(training(), 8, make_budget(40, host=36)) or "")
 
 
-def test_cpu_training_uses_only_host_memory() -> None:
-    whole = estimate_memory(training(), 8, cpu=True)
-    assert find_memory_error(training(), 8, MemoryBudget(host=whole.device)) is None
-    error_text = find_memory_error(training(), 8, MemoryBudget(host=whole.device - 1)) or ""
-    assert re.search(r"GiB; it would fit with a microBatchSize of \d+ or 16 ranks instead of 8$", error_text), (
-        error_text
-    )
-    assert "but each rank has only 1 GiB; choose a smaller" in (
-        find_memory_error(training(), 8, MemoryBudget(host=GIB)) or ""
-    )
-    offloads = training(deepspeed={"zero_optimization": {"offload_optimizer": {"device": "cpu"}}})
-    assert find_memory_error(offloads, 8, MemoryBudget(host=whole.device)) is not None, (
-        "offload on a CPU only duplicates the gradients"
-    )
+@pytest.mark.parametrize("cpu", [True, False])
+def test_only_the_weights_and_the_optimizer_can_refuse_a_job(cpu: bool) -> None:
+    def build_budget(size: int) -> MemoryBudget:
+        return MemoryBudget(host=size, device=None if cpu else size, device_in_use=GIB)
+
+    needed = estimate_memory(training(), 8, cpu=cpu)
+    state = needed.weights + needed.optimizer
+    assert find_memory_error(training(), 8, build_budget(state - 1))
+    assert find_memory_error(training(), 8, build_budget(state)) is None
+    warning = find_memory_warning(training(), 8, build_budget(needed.device))
+    assert warning and "16 ranks instead of 8" in warning and ("offload" in warning) is not cpu
+
+
+def test_warning_and_auto_start_from_the_free_memory() -> None:
+    idle = make_budget(80)
+    busy = replace(idle, device_in_use=70 * GIB)
+    assert find_memory_warning(training(), 16, busy) and not find_memory_warning(training(), 16, idle)
+    auto = training(microBatchSize="Auto", accumulation={"steps": 8})
+    assert [resolve_auto_sizes(auto, 16, budget, 4096).micro_batch_size for budget in (idle, busy)] == [8, 1]
 
 
 def test_error_suggests_a_shorter_sequence_length() -> None:
-    error_text = find_memory_error(training(sequenceLength=131072), 64, make_budget(40)) or ""
-    assert "it would fit with a microBatchSize of 1 and a sequenceLength of 65536" in error_text
+    error_text = find_memory_warning(training(sequenceLength=131072), 64, make_budget(40)) or ""
+    assert "it should fit with a microBatchSize of 1 and a sequenceLength of 65536" in error_text
 
 
-@pytest.mark.parametrize(("gibibytes", "batch_size"), [(1, 1), (30, 1), (40, 6), (50, 12), (80, 24)])
+@pytest.mark.parametrize(("gibibytes", "batch_size"), [(1, 1), (26, 1), (36, 6), (50, 12), (80, 24)])
 def test_auto_micro_batch_size_fits_the_memory(gibibytes: int, batch_size: int) -> None:
     requested = training(microBatchSize="Auto", accumulation={"steps": 24}, eval={"batches": 3})
     resolved = resolve_auto_sizes(requested, 16, make_budget(gibibytes), longest=10**6)
@@ -187,7 +193,7 @@ LLAMA |= {"intermediate_size": 11008, "num_attention_heads": 32, "num_key_value_
     ("model", "longest", "gibibytes", "length"),
     [
         ({"preset": "DeepSeek-V2-Lite"}, 10**6, 80, 4096),
-        ({"preset": "DeepSeek-V2-Lite"}, 10**6, 30, 2048),
+        ({"preset": "DeepSeek-V2-Lite"}, 10**6, 26.7, 2048),
         ({"preset": "DeepSeek-V2-Lite"}, 10**6, 1, 512),
         ({"preset": "DeepSeek-V2-Lite"}, 3000, 80, 2048),
         ({"preset": "DeepSeek-V2-Lite"}, 300, 80, 256),
@@ -197,7 +203,7 @@ LLAMA |= {"intermediate_size": 11008, "num_attention_heads": 32, "num_key_value_
     ],
 )
 def test_auto_sequence_length_is_the_longest_that_fits(
-    model: dict[str, Any], longest: int, gibibytes: int, length: int
+    model: dict[str, Any], longest: int, gibibytes: float, length: int
 ) -> None:
     requested = training(model=model, sequenceLength="Auto", microBatchSize="Auto", accumulation={"steps": 8})
     resolved = resolve_auto_sizes(requested, 16, make_budget(gibibytes), longest)
@@ -234,7 +240,7 @@ def build_pod_budget(host_gib: int, disk_gib: int = 0, **space: Any) -> MemoryBu
 def test_snapshots_take_the_best_layout_that_fits(budget: MemoryBudget, layout: str, cause: str | None) -> None:
     """Training needs 610 GiB of host memory, and one snapshot 366 GiB."""
     needed = budget.estimate(build_32b(), 8)
-    assert find_memory_error(build_32b(), 8, budget) is None
+    assert find_memory_warning(build_32b(), 8, budget) is None
     assert str(budget.place_snapshots(needed)).startswith(layout)
     notice = budget.describe_snapshot_shortage(needed)
     assert notice is None if cause is None else cause in (notice or "") and layout in (notice or "")
@@ -252,7 +258,10 @@ def test_large_moe_models_need_expert_parallelism() -> None:
         "training.model has 671 billion parameters: above 30 billion, it needs expert parallelism"
     )
     assert find_model_size_error(training(model={"preset": "DeepSeek-V3"}, expertParallel=8), 512) is None
-    assert find_model_size_error(training(model={"preset": "DeepSeek-V3", "numHiddenLayers": 4}), 512) is None
+    assert (
+        find_model_size_error(training(model={"preset": "DeepSeek-V3", "config": {"num_hidden_layers": 4}}), 512)
+        is None
+    )
     assert find_model_size_error(training(), 8) is None
 
 
@@ -284,5 +293,5 @@ def test_auto_checkpointing_does_not_change_the_automatic_sizes(device: int) -> 
 
 
 def test_checkpointing_is_suggested_if_the_job_does_not_fit_without_it() -> None:
-    message = find_memory_error(training(activationCheckpointing="Disabled", microBatchSize=1), 64, make_budget(40))
-    assert message and "it would fit with activationCheckpointing: Auto" in message
+    message = find_memory_warning(training(activationCheckpointing="Disabled", microBatchSize=1), 64, make_budget(40))
+    assert message and "it should fit with activationCheckpointing: Auto" in message

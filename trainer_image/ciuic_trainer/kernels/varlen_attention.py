@@ -4,6 +4,7 @@ A dense document mask needs memory and time that grow with the square of the seq
 FlashAttention.
 """
 
+import inspect
 import itertools
 import re
 from typing import Any, NamedTuple
@@ -69,6 +70,15 @@ def uses_varlen_attention(model: Any) -> bool:
     return bool(config._attn_implementation == IMPLEMENTATION)
 
 
+def has_kernel() -> bool:
+    """Return whether PyTorch's kernel has the options that `run_kernel` needs. That of PyTorch 2.10 lacks them."""
+    try:
+        from torch.nn.attention.varlen import varlen_attn
+    except ImportError:
+        return False
+    return "enable_gqa" in inspect.signature(varlen_attn).parameters
+
+
 def run_kernel(
     query: torch.Tensor,
     key: torch.Tensor,
@@ -80,6 +90,8 @@ def run_kernel(
     window: int | None,
 ) -> torch.Tensor:
     """Run causal attention on tensors of shape (tokens, heads, size). A token attends to at most `window` tokens."""
+    if not has_kernel():
+        raise UnavailableError(f"PyTorch {torch.__version__} is too old for it")
     from torch.nn.attention.varlen import varlen_attn
 
     output = varlen_attn(  # type: ignore[call-arg, unused-ignore]
@@ -195,8 +207,7 @@ def _check_kernel(layout: _Layout, device: torch.device) -> None:
             None, *inputs, None, scaling=layout.scaling, sliding_window=window, **_find_boundaries(positions)
         )
         actual = output.detach(), *torch.autograd.grad(output, inputs, output_gradient)
-    # Older PyTorch versions have another signature.
-    except (ImportError, RuntimeError, TypeError, ValueError) as error:
+    except (RuntimeError, TypeError, ValueError) as error:
         raise UnavailableError(describe_failure(error)) from error
 
     indices = torch.arange(length, device=device)
