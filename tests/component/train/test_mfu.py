@@ -1,4 +1,4 @@
-"""Tests the MFU calculation and when the device's memory cache is emptied."""
+"""Tests the counts of FLOPs and adapter weights, and when the device's memory cache is emptied."""
 
 import importlib
 import re
@@ -9,27 +9,60 @@ from typing import Any
 
 import pytest
 import torch
+from torch.utils.flop_counter import FlopCounterMode
+from transformers import AutoModelForCausalLM
 
 from ciuic_api.training.spec import Training
 from ciuic_trainer.engine.device import Device
-from ciuic_trainer.metrics.mfu import UsageMeter, tokens_per_second_at_peak
+from ciuic_trainer.metrics.mfu import UsageMeter, count_flops_per_token
+from ciuic_trainer.model.build import build_transformers_config
+from ciuic_trainer.model.trainable import plan_trainable_parameters
 from tests.component.train.jobs import SHORT_RUN, training
 from tests.support.processes.ranks import job
 
-LITE = Training.model_validate({"steps": 1, "model": {"preset": "DeepSeek-V2-Lite"}, "sequenceLength": 4096})
-LLAMA = {"model_type": "llama", "vocab_size": 9, "hidden_size": 8, "num_hidden_layers": 1}
+SIZES = {"vocab_size": 512, "hidden_size": 128, "num_hidden_layers": 2, "intermediate_size": 320}
+SIZES |= {"num_attention_heads": 4, "num_key_value_heads": 2}
+EXPERTS = {"head_dim": 16, "num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
+MODELS: list[dict[str, Any]] = [
+    {"preset": "Tiny"},
+    {"preset": "Tiny", "config": {"scoring_func": "softmax", "q_lora_rank": 0, "n_shared_experts": 2}},
+    {"config": {"model_type": "qwen2", "tie_word_embeddings": True, **SIZES}},
+    {"config": {"model_type": "qwen3_moe", **SIZES, **EXPERTS}},
+]
 
 
-def test_peak_throughput_of_v2_lite_on_8_gpus() -> None:
-    actual = tokens_per_second_at_peak(LITE, 989e12, 8)
-    assert actual == pytest.approx(8 * 989e12 / (6 * 2.4e9 + 6 * 27 * 16 * 320 * 4096), rel=0.05)
+def build(fields: dict[str, Any]) -> Any:
+    config = build_transformers_config(Training.model_validate({"model": fields}).model, 8)
+    config._attn_implementation = config._experts_implementation = "eager"  # The counter sees all eager products.
+    model = AutoModelForCausalLM.from_config(config)
+    for weight in model.parameters():
+        weight.ds_shape = weight.shape
+    return model
 
 
-def test_mfu_is_omitted_if_flops_are_unknown() -> None:
-    other = Training.model_validate({"steps": 1, "model": {"config": LLAMA}})
-    assert tokens_per_second_at_peak(other, 989e12, 8) is None
-    usage = UsageMeter(LITE, torch.bfloat16, Device(torch.device("cpu"), torch.cpu, "gloo"), 8)
-    assert usage.peak_flops is None and list(usage.measure_step(1000.0)) == ["memory_bytes"]
+@pytest.mark.parametrize("is_trained", [True, False])
+@pytest.mark.parametrize("fields", MODELS)
+def test_flops_match_the_pytorch_counter(fields: dict[str, Any], is_trained: bool) -> None:
+    model = build(fields).requires_grad_(is_trained)
+    model.enable_input_require_grads()
+    with FlopCounterMode(display=False) as counter:
+        model(input_ids=torch.ones(1, 1, dtype=torch.int64)).logits.sum().backward()
+    assert count_flops_per_token(model) == pytest.approx(counter.get_total_flops(), rel=0.01)
+
+
+@pytest.mark.parametrize("fields", MODELS)
+def test_plugin_and_trainer_count_the_same_adapter_weights(fields: dict[str, Any]) -> None:
+    lora = Training.model_validate({"model": fields, "lora": {"rank": 4}})
+    from_sizes = lora.count_trainable_parameters(lora.model.dimensions().parameters)
+    assert from_sizes == plan_trainable_parameters(build(fields), lora)
+
+
+@pytest.mark.parametrize(("name", "expected"), [("NVIDIA H800", 0.125), ("Unknown", None)])
+def test_mfu_needs_only_a_known_gpu(name: str, expected: float | None) -> None:
+    model = build(MODELS[2])
+    cuda = SimpleNamespace(get_device_name=lambda _: name, max_memory_allocated=int, reset_peak_memory_stats=int)
+    usage = UsageMeter(model, torch.bfloat16, Device(torch.device("cuda"), cuda, "nccl"), 8)
+    assert usage.measure_step(989e12 / count_flops_per_token(model)).get("mfu") == expected
 
 
 def print_cache_releases() -> None:

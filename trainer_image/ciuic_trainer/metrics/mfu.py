@@ -1,18 +1,24 @@
 """Measures the memory usage and model FLOPs utilization (MFU) of each step.
 
-MFU is reported only if both the model's FLOPs per token and the device's peak FLOP/s are known.
+MFU is reported only if the device's peak FLOP/s are known.
 """
 
+import math
 import os
 from pathlib import Path
+from typing import Any
 
 import torch
 
-from ciuic_api.training.spec import Training
+from ciuic_trainer.engine.adapter import full_shape
 from ciuic_trainer.engine.device import Device
 
 STATM_PATH = Path("/proc/self/statm")
 PEAK_FLOPS = {
+    "NVIDIA GeForce RTX 3090": 71e12,
+    "NVIDIA GeForce RTX 4090": 165e12,
+    "NVIDIA A10": 125e12,
+    "NVIDIA L4": 121e12,
     "NVIDIA A100-SXM4-40GB": 312e12,
     "NVIDIA A100-SXM4-80GB": 312e12,
     "NVIDIA A800-SXM4-80GB": 312e12,
@@ -26,18 +32,18 @@ PEAK_FLOPS = {
 
 
 class UsageMeter:
-    def __init__(self, training: Training, dtype: torch.dtype, device: Device, world_size: int) -> None:
+    def __init__(self, model: Any, dtype: torch.dtype, device: Device, world_size: int) -> None:
         self._device = device
         self.peak_flops = None
         """The peak FLOP/s of one device, or None if unknown."""
         if device.torch.type == "cuda" and dtype != torch.float32:
             self.peak_flops = PEAK_FLOPS.get(device.module.get_device_name(device.torch))
-        self._tokens_per_second = tokens_per_second_at_peak(training, self.peak_flops, world_size)
+        self._rank_flops_per_token = count_flops_per_token(model) / world_size
 
     def measure_step(self, tokens_per_second: float) -> dict[str, float]:
         metrics: dict[str, float] = {"memory_bytes": self._memory_bytes()}
-        if self._tokens_per_second is not None:
-            metrics["mfu"] = round(tokens_per_second / self._tokens_per_second, 4)
+        if self.peak_flops is not None:
+            metrics["mfu"] = round(tokens_per_second * self._rank_flops_per_token / self.peak_flops, 4)
         return metrics
 
     def _memory_bytes(self) -> int:
@@ -50,10 +56,19 @@ class UsageMeter:
         return peak_bytes
 
 
-def tokens_per_second_at_peak(training: Training, peak_flops: float | None, world_size: int) -> float | None:
-    """Return the job's tokens per second at 100% MFU, or None if the FLOPs of the device or the model are unknown."""
-    if peak_flops is None or training.model.config is not None:
-        return None
-    if training.lora is not None or training.freeze is not None:
-        return None  # The FLOPs per token include a gradient for every weight.
-    return world_size * peak_flops / training.model.architecture().flops_per_token(training.get_sequence_length())
+def count_flops_per_token(model: Any) -> float:
+    """Count 6 FLOPs for each trained weight that a token is multiplied with, and 4 for each frozen one.
+
+    Attention scores are left out, because they depend on the lengths of the packed documents.
+    """
+    active_experts = getattr(model.config.get_text_config(), "num_experts_per_tok", None)
+    flops = 0
+    for name, module in model.named_modules():
+        if isinstance(module, torch.nn.Embedding):
+            continue
+        for weight in module.parameters(recurse=False):
+            rows, *other_sizes = full_shape(weight)
+            if active_experts and name.endswith(".experts"):  # The experts are stacked in the first dimension.
+                rows = active_experts
+            flops += rows * math.prod(other_sizes) * (6 if weight.requires_grad else 4)
+    return flops
