@@ -19,6 +19,7 @@ import math
 import re
 from collections.abc import Iterable, Sequence, Set
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Any
 
 import torch
@@ -127,6 +128,20 @@ def add_adapters(model: Any, lora: Lora, layers: Sequence[str], seed: int) -> No
         torch.default_generator.manual_seed(seed)
         inject_adapter_in_model(build_peft_config(lora, layers), model)
     partition_new_parameters(model)
+    for layer in map(model.get_submodule, layers):
+        layer.forward = partial(_run_adapted_layer, layer)
+
+
+def _run_adapted_layer(layer: Any, inputs: torch.Tensor) -> Any:
+    """Compute the same as peft's layer, in a cheaper order.
+
+    The scale is applied to the narrow tensor. The frozen layer comes last, because recomputation stops at the last
+    tensor that the backward pass needs, and thus skips the last large product of each decoder layer.
+    """
+    down = layer.lora_A.default
+    narrow = down(layer.lora_dropout.default(inputs.to(down.weight.dtype)))
+    update = layer.lora_B.default(narrow * layer.scaling["default"])
+    return layer.base_layer(inputs) + update
 
 
 def find_adapted_layer(parameter_name: str) -> str | None:
