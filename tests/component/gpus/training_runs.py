@@ -40,10 +40,17 @@ class Run(NamedTuple):
         return places
 
 
-def train(directory: Path, attempt: int, fields: dict[str, Any], restore: CheckpointId | None = None) -> Run:
+def train(
+    directory: Path,
+    attempt: int,
+    fields: dict[str, Any],
+    restore: CheckpointId | None = None,
+    cuda12_environment: Path | None = None,
+) -> Run:
     training_file = directory / f"training-{attempt}.json"
     training_file.write_text(json.dumps(fields))
-    variables = simulated_gpus.build_variables(directory / f"gpus-{attempt}")
+    variables = simulated_gpus.build_variables(directory / f"gpus-{attempt}", cuda12_environment=cuda12_environment)
+    python = str(cuda12_environment / "bin/python") if cuda12_environment else sys.executable
     (port,) = free_ports(1)
     logs = []
     processes = []
@@ -62,12 +69,13 @@ def train(directory: Path, attempt: int, fields: dict[str, Any], restore: Checkp
                 accelerator="nvidia",
                 master_port=port,
                 training_file=training_file,
+                dataset_dir=directory / "tokens",
                 memory_tier_dir=directory / f"memory-{rank}",
                 memory_every_steps=STEPS - 1,
             )
             logs.append(own / "output")
             log = stack.enter_context(logs[-1].open("w"))
-            command = [sys.executable, str(SCRIPTS / "counting_trainer.py")]
+            command = [python, str(SCRIPTS / "counting_trainer.py")]
             environment = os.environ | variables | env.to_environ()
             processes.append(subprocess.Popen(command, env=environment, cwd=own, stdout=log, stderr=log))
             stack.callback(stack.enter_context(processes[-1]).kill)

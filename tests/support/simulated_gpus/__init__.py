@@ -19,10 +19,19 @@ H800 = 90
 """Compute capabilities."""
 
 
-def build_library() -> Path:
-    """Return the simulator's shared library. It is compiled once for each version of the source."""
+def build_library(cuda12_environment: Path | None = None) -> Path:
+    """Return the simulator's shared library. It is compiled once for each version of the source.
+
+    CUDA 12 has other structures, so it needs a library that is built with the headers in its Python environment.
+    """
+    headers = Path(sysconfig.get_path("purelib"), "triton/backends/nvidia/include")
+    options = ["-O1", "-std=gnu++17", "-shared", "-fPIC", "-ldl", "-lpthread"]
+    if cuda12_environment is not None:
+        (headers,) = cuda12_environment.glob("lib/*/site-packages/triton/backends/nvidia/include")
+        options += [f"-D{name}={name}_v2" for name in ("cudaGetDeviceProperties", "cudaStreamGetCaptureInfo")]
+    digest = hashlib.sha256(SOURCE.read_bytes() + str(options).encode()).hexdigest()
     layout = Layout.from_environment()
-    library = cache_directory() / f"simgpu-{hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:12]}" / "libsimgpu.so"
+    library = cache_directory() / f"simgpu-{digest[:12]}" / "libsimgpu.so"
     with locking.exclusive(layout, "simgpu.lock"):
         if not library.exists():
             require(Need.COMPILER)
@@ -31,20 +40,20 @@ def build_library() -> Path:
             for name in ("libcuda.so.1", "libnvidia-ml.so.1"):  # Programs open these by name.
                 library.with_name(name).unlink(missing_ok=True)
                 library.with_name(name).symlink_to(library.name)
-            cuda_headers = Path(sysconfig.get_path("purelib"), "triton/backends/nvidia/include")
-            options = ["-O1", "-std=gnu++17", "-shared", "-fPIC", f"-I{cuda_headers}", "-ldl", "-lpthread"]
             partial = library.with_suffix(".partial")
-            subprocess.run(["g++", str(SOURCE), *options, "-o", str(partial)], check=True)
+            subprocess.run(["g++", str(SOURCE), *options, f"-I{headers}", "-o", str(partial)], check=True)
             partial.rename(library)
     return library
 
 
-def build_variables(directory: Path, *, count: int = 2, capability: int = H800) -> dict[str, str]:
+def build_variables(
+    directory: Path, *, count: int = 2, capability: int = H800, cuda12_environment: Path | None = None
+) -> dict[str, str]:
     """Return the environment variables that give a process `count` GPUs.
 
     The ranks of a job exchange their NCCL messages through files in `directory`, which this function creates.
     """
-    library = build_library()
+    library = build_library(cuda12_environment)
     directory.mkdir(parents=True, exist_ok=True)
     return {
         "LD_PRELOAD": str(library),
