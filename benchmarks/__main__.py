@@ -36,7 +36,7 @@ BENCHMARKS = {
         "save_planning", "The CPU time of a sharded save at 64 simulated ranks", measures_time=False
     ),
     "transfers": Benchmark("transfers", "The speed of a copy to a peer"),
-    "simulated-ranks": Benchmark("simulated_ranks.__main__", "Host CPU time and memory of one rank of a large job"),
+    "recipes": Benchmark("recipes.__main__", "The memory and the modeled speed of each recipe", measures_time=False),
     "scale": Benchmark("scale", "The operator with 10,000 agents"),
     "article-tricks": Benchmark("article_tricks", "Huge pages, sample latency and layer-wise warmup"),
     "interfaces": Benchmark("interfaces", "All-reduce over a right and a wrong network interface; needs root"),

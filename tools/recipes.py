@@ -14,6 +14,8 @@ from ciuic_api.training.snapshot_layout import SnapshotSpace
 from ciuic_api.training.spec import Training
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "deploy/examples"
+RESULTS = EXAMPLES.parent.parent / "docs/measurements/benchmarks.md"
+RESULTS_HEADING = "## Recipes at their real sizes"
 START = "<!-- `make gen` writes this table. -->\n"
 END = "<!-- End of the table. -->\n"
 
@@ -40,9 +42,30 @@ class Recipe:
     file: str
     gpu_gb: int
     node_gib: int
+    gpus: tuple[str, ...] = ("A100", "H100")
+    """The GPUs whose speed is modeled. The table shows the first."""
+    record_tokens: int = 640
+    """The assumed mean length of a record."""
+
+    @property
+    def name(self) -> str:
+        training = self.read_job()["spec"]["training"]
+        model = str(training["model"]["pretrained"]).removeprefix("deepseek-ai/DeepSeek-")
+        return f"{model}, {'LoRA' if 'lora' in training else 'Full'}"
+
+    def read_duration(self) -> str:
+        """Return the duration that `make bench NAME=recipes` has recorded."""
+        for row in RESULTS.read_text().partition(RESULTS_HEADING)[2].splitlines():
+            if row.startswith(f"| {self.name} |"):
+                return row.split("|")[-2].strip()
+        return "-"
 
     def read_job(self) -> Any:
         return yaml.safe_load((EXAMPLES / self.file).read_text())
+
+    def count_step_records(self) -> int:
+        training, ranks, _ = self.plan()
+        return ranks * training.get_micro_batch_size() * training.get_micro_steps()
 
     def plan(self) -> tuple[Training, int, MemoryBudget]:
         """Return the settings as the trainer resolves them, the number of ranks, and the memory of each rank."""
@@ -57,38 +80,38 @@ class Recipe:
 
 
 RECIPES = (
-    Recipe("deepseekjob.yaml", 24, 64),
+    Recipe("deepseekjob.yaml", 24, 32, gpus=("RTX 4090",)),
     Recipe("recipes/r1-distill-7b.yaml", 80, 512),
     Recipe("recipes/r1-distill-32b-lora.yaml", 80, 512),
-    Recipe("recipes/v2-lite.yaml", 80, 512),
+    Recipe("recipes/v2-lite.yaml", 80, 512, gpus=("H100",), record_tokens=220),
 )
 
 
 def update_table(page: Path, *, is_chinese: bool) -> str:
     """Return the text of a page with a current table."""
-    heading = "Recipe | GPUs | Node memory | Estimate per GPU | Estimate on the host | Estimated snapshots"
+    heading = (
+        "Recipe | GPUs | Node memory | Estimate per GPU | Estimate on the host | Estimated snapshots | Modeled duration"
+    )
     places = ("in memory", "on disk")
     root = "../.."
     if is_chinese:
-        heading = "配方 | GPU | 节点内存 | 每卡显存估算 | 主机内存估算 | 快照估算"
+        heading = "配方 | GPU | 节点内存 | 每卡显存估算 | 主机内存估算 | 快照估算 | 建模推算的时长"
         places = ("存于内存", "存于磁盘")
         root = "../../.."
-    rows = [heading, " | ".join(["---"] * 6)]
+    rows = [heading, " | ".join(["---"] * 7)]
     for recipe in RECIPES:
         training, ranks, budget = recipe.plan()
         needed = budget.estimate(training, ranks)
         layout = budget.place_snapshots(needed)
         assert layout is not None
-        name = str(training.model.pretrained).removeprefix("deepseek-ai/DeepSeek-")
-        if training.lora:
-            name += ", LoRA"
         cells = (
-            f"[{name}]({root}/deploy/examples/{recipe.file})",
+            f"[{recipe.name}]({root}/deploy/examples/{recipe.file})",
             f"{ranks} x {recipe.gpu_gb} GB",
             f"{recipe.node_gib} GiB",
             _format_gib(needed.device),
             _format_gib(ranks * budget.sum_host_bytes(needed)),
             f"{layout.buffers} x {_format_gib(ranks * needed.shard)} {places[layout.is_on_disk]}",
+            recipe.read_duration(),
         )
         rows.append(" | ".join(cells))
     text = page.read_text()

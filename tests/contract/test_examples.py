@@ -16,7 +16,7 @@ from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.settings import HugePages, RdmaMode
 from ciuic_api.status.job import JobStatus
-from ciuic_api.training.memory_estimate import AUTO_MEMORY_FRACTION, GIB, find_memory_error
+from ciuic_api.training.memory_estimate import GIB, find_memory_warning
 from ciuic_operator.model.world import Job
 from ciuic_operator.pods.agent import Platform
 from ciuic_operator.pods.builder import build_rank_pod
@@ -79,17 +79,22 @@ def test_recipe_fits_the_node_that_it_states(recipe: Recipe) -> None:
     assert parse_submission(text, recipe.file).warnings == ()
     assert recipe.read_job()["metadata"]["labels"].keys() == {names.LABEL_WATCHDOG, names.ANNOTATION_CHECKPOINT_PATH}
     needed = budget.estimate(training, ranks)
-    assert find_memory_error(training, ranks, budget) is None
-    assert needed.device <= AUTO_MEMORY_FRACTION * recipe.gpu_gb * 10**9
+    assert find_memory_warning(training, ranks, budget) is None
     resources = build_pod(recipe.read_job())["spec"]["containers"][0]["resources"]
     requests = resources["limits"] | resources["requests"]
     assert ranks * budget.sum_host_bytes(needed) <= quantity_bytes(requests["memory"]) <= 0.9 * recipe.node_gib * GIB
     assert int(requests["nvidia.com/gpu"]) == ranks and int(requests["cpu"]) < 4 * ranks
 
 
+@pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md"])
+def test_readme_shows_the_first_recipe(page: str) -> None:
+    text = (EXAMPLES / RECIPES[0].file).read_text()
+    assert text[text.index("apiVersion") :] in (EXAMPLES.parent.parent / page).read_text()
+
+
 def test_recipes_are_estimated_with_the_published_parameter_counts() -> None:
     counts = [recipe.plan()[0].model.dimensions().parameters for recipe in RECIPES]
-    assert counts == [1_777_088_000, 7_615_616_512, 32_763_876_352, 15_706_484_224]
+    assert counts == [7_615_616_512, 7_615_616_512, 32_763_876_352, 15_706_484_224]
 
 
 @pytest.mark.parametrize(("file", "document"), JOBS, ids=[name for name, _ in JOBS])

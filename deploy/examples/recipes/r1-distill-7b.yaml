@@ -13,20 +13,13 @@ spec:
   accelerator: nvidia
   training:
     model:
-      pretrained: deepseek-ai/DeepSeek-R1-Distill-Qwen-7B # or modelscope://deepseek-ai/DeepSeek-R1-Distill-Qwen-7B
+      pretrained: deepseek-ai/DeepSeek-R1-Distill-Qwen-7B
     data:
-      path: FreedomIntelligence/medical-o1-reasoning-SFT # or modelscope://FreedomIntelligence/medical-o1-reasoning-SFT
+      path: FreedomIntelligence/medical-o1-reasoning-SFT
       subset: en # or zh
       columns: {prompt: Question, reasoning: Complex_CoT, response: Response}
-    epochs: 3
-    sequenceLength: 4096
-    microBatchSize: 1
-    accumulation: {steps: 4} # 32 records per step
-    learningRate: {peak: 1.0e-5, warmupRatio: 0.05}
-    activationCheckpointing: Auto
-    checkpointEverySteps: 500
-    snapshots: {everySteps: 50}
-    export: {} # kubectl deepseek download r1-distill-7b model
+    accumulation: {steps: 12} # 96 records per step; remove this for a small dataset
+    activationCheckpointing: Auto # no recomputation if the memory allows
   checkpoint:
     secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
   memory: {shm: 8Gi}

@@ -13,20 +13,12 @@ spec:
   accelerator: nvidia
   training:
     model:
-      pretrained: deepseek-ai/DeepSeek-V2-Lite-Chat # or modelscope://deepseek-ai/DeepSeek-V2-Lite-Chat
+      pretrained: deepseek-ai/DeepSeek-V2-Lite-Chat
     data:
-      path: FreedomIntelligence/medical-o1-reasoning-SFT # or modelscope://FreedomIntelligence/medical-o1-reasoning-SFT
+      path: FreedomIntelligence/medical-o1-reasoning-SFT
       subset: en # or zh
       columns: {prompt: Question, response: Response}
-    epochs: 3
-    sequenceLength: 4096
-    microBatchSize: 1
-    accumulation: {steps: 4} # 32 records per step
-    learningRate: {peak: 1.0e-5, warmupRatio: 0.05}
     expertParallel: 8 # each GPU computes 8 of the 64 experts
-    checkpointEverySteps: 500
-    snapshots: {everySteps: 50}
-    export: {} # kubectl deepseek download v2-lite model
   checkpoint:
     secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
   memory: {shm: 8Gi}

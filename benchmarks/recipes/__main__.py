@@ -1,0 +1,138 @@
+"""Run each recipe at its real size on a simulated GPU without kernels, and model its speed. This takes 10 minutes.
+
+It updates docs/measurements/benchmarks.md. `make gen` copies the durations from there to the recipes' table.
+"""
+
+import importlib
+import math
+import multiprocessing
+import os
+import subprocess
+import tempfile
+from concurrent.futures import ProcessPoolExecutor
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from ciuic.hook.saves.schedule import choose_interval_seconds
+from ciuic_api.training.memory_estimate import GIB
+from ciuic_api.training.snapshot_layout import MAX_SAVE_INTERVAL_SECONDS
+from ciuic_trainer.checkpoints.schedule import OVERHEAD_FRACTION
+from tests.support import benchmark_report, simulated_gpus
+from tools.recipes import RECIPES, RESULTS_HEADING, Recipe
+
+from .model import HOST_SPEEDUP, ControlResult, TrainerResult
+
+EPOCH_RECORDS = 18_700
+SNAPSHOT_BYTES_PER_SECOND = 2e9
+TARGET_SPEEDUP = 1.3
+CONTROL_BATCH_SIZE = 4
+
+
+def _call(function: str, *arguments: Any) -> Any:
+    return getattr(importlib.import_module("benchmarks.recipes.rank"), function)(*arguments)
+
+
+def run_rank(function: str, *arguments: Any) -> Any:
+    """Call a function of rank.py in a new process, which loads the libraries that `simulate_gpu` has selected."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool:
+        return pool.submit(_call, function, *arguments).result()
+
+
+def simulate_gpu(directory: Path) -> None:
+    os.environ |= simulated_gpus.build_variables(directory, count=1)
+    library = directory / "no_kernels.so"
+    source = Path(__file__).with_name("no_kernels.c")
+    subprocess.run(["gcc", source, "-O1", "-shared", "-fPIC", "-o", library], check=True)
+    os.environ |= {
+        "LD_PRELOAD": f"{library}:{os.environ['LD_PRELOAD']}",
+        "SIMGPU_COMPUTE": "0",
+        "SIMGPU_LAG_SECONDS": "999",  # The memory use then does not depend on the speed of this host.
+        "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
+        "PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True",  # As the agent does.
+    }
+    multiprocessing.set_forkserver_preload(["ciuic_trainer.warm_imports"])
+
+
+def describe_recipe(recipe: Recipe, result: TrainerResult) -> str:
+    training, ranks, budget = recipe.plan()
+    gpu = recipe.gpus[0]
+    step_seconds = result.step.compute_seconds(gpu)
+    copy_seconds = budget.estimate(training, ranks).shard / SNAPSHOT_BYTES_PER_SECOND
+    pause_seconds = result.digests.compute_seconds(gpu) + copy_seconds
+    interval_seconds = min(choose_interval_seconds(pause_seconds, 0, OVERHEAD_FRACTION), MAX_SAVE_INTERVAL_SECONDS)
+    overhead = pause_seconds / (math.ceil(interval_seconds / step_seconds) * step_seconds)
+    assert training.epochs is not None
+    steps = training.epochs * math.ceil(EPOCH_RECORDS / len(result.lengths))
+    return (
+        f"| {recipe.name} | {result.estimated_bytes / GIB:.1f} | {result.allocated_bytes / GIB:.1f}"
+        f" | {result.passes} x {sum(result.lengths) // ranks // result.passes:,} | {result.step.launches:,}"
+        f" | {result.step.sent_bytes / 1e9:.0f} | {result.step.cpu_seconds:.1f} | {step_seconds:.1f}"
+        f" | {pause_seconds:.1f} s, {overhead:.1%} | {steps * step_seconds * (1 + overhead) / 3600:.1f} h ({gpu}) |\n"
+    )
+
+
+def compare_with_control(recipe: Recipe, result: TrainerResult, batch_size: int) -> str:
+    control: ControlResult = run_rank("run_control", recipe, result.lengths, batch_size)
+    tokens = sum(result.lengths)
+    rows = ""
+    for gpu in recipe.gpus:
+        speed = tokens / result.step.compute_seconds(gpu)
+        control_speed = tokens / control.step.compute_seconds(gpu)
+        verdict = "met" if speed >= TARGET_SPEEDUP * control_speed else "missed"
+        rows += (
+            f"| {recipe.name} | {gpu} | {batch_size} | {control.allocated_bytes / GIB:.1f} | {control_speed:,.0f}"
+            f" | {speed:,.0f} | {speed / control_speed:.2f}x ({verdict}) |\n"
+        )
+    return rows
+
+
+def main() -> None:
+    commit = benchmark_report.get_commit()
+    recipe_rows = control_rows = ""
+    with tempfile.TemporaryDirectory() as directory:
+        simulate_gpu(Path(directory))
+        for recipe in RECIPES:
+            training, ranks, _ = recipe.plan()
+            result = run_rank("run_trainer", recipe, Path(tempfile.mkdtemp(dir=directory)))
+            recipe_rows += describe_recipe(recipe, result)
+            if training.expert_parallel == 1:
+                control_rows += compare_with_control(recipe, result, CONTROL_BATCH_SIZE)
+            if ranks == 1:
+                control_rows += compare_with_control(recipe, result, 1)
+    del os.environ["LD_PRELOAD"]
+    text = f"""{RESULTS_HEADING}
+
+Run with `make bench NAME=recipes` on {datetime.now(UTC):%Y-%m-%d}, commit {commit},
+on {benchmark_report.describe_machine()}.
+One process runs each [recipe](../guides/recipes.md) as rank 0 on a simulated GPU whose kernels and collectives do
+nothing. The trainer, DeepSpeed and PyTorch's allocator are real, and the allocator is limited to the GPU's size.
+The memory is the peak with full rows, without the buffers of CUDA and NCCL. The counts are for one GPU and one step.
+
+| recipe | estimated GiB | allocated GiB | passes x tokens | launches | GB sent | CPU seconds \
+| modeled seconds | modeled save (target: 2%) | modeled duration |
+| --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |
+{recipe_rows}
+**The last three columns come from [a model](../../benchmarks/recipes/model.py) that no real GPU has confirmed.**
+It assumes the following:
+
+- An operator takes the time of its arithmetic or of its memory traffic, whichever is longer. Transfers over NVLink come
+  on top. If the host needs longer, on a core {HOST_SPEEDUP} times as fast as this one, its time counts instead.
+- An epoch has {EPOCH_RECORDS:,} records of {RECIPES[0].record_tokens} tokens on average, or \
+{RECIPES[-1].record_tokens} for V2-Lite. Experts get equally many tokens.
+- A save computes the digests and copies {SNAPSHOT_BYTES_PER_SECOND / 1e9:.0f} GB/s for each GPU, as often as the \
+schedule ever allows.
+- The download, the start, evaluations and the export take no time.
+
+## Recipes compared with transformers
+
+The same run models a control with the same records in each step: transformers with ZeRO-2, activation checkpointing and
+padded micro-batches. Most of the difference is padding, so expect much less against a framework that packs records.
+On one GPU, a micro-batch of 1 has no padding either. The control's memory is not limited.
+
+| recipe | GPU | control's micro-batch | control's GiB | control's modeled tokens/s | recipe's modeled tokens/s \
+| ratio (target: {TARGET_SPEEDUP}x) |
+| --- | --- | --- | --- | --- | --- | --- |
+{control_rows}"""
+    print(text)
+    benchmark_report.write(text)

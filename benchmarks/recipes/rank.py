@@ -1,0 +1,180 @@
+"""Runs rank 0 of a recipe or of its control at full size. Each run needs a process of its own."""
+
+import json
+import math
+import os
+from dataclasses import replace
+from pathlib import Path
+from statistics import NormalDist
+from typing import Any
+from unittest.mock import patch
+
+import deepspeed
+import torch
+from peft import LoraConfig, get_peft_model
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from ciuic_api.training.spec import Training
+from ciuic_trainer.checkpoints.snapshot import compute_state_digests
+from ciuic_trainer.model import expert_parallel
+from ciuic_trainer.trainer import Trainer
+from tests.component.train.published_configs import SUPPORTED
+from tests.support.chat_models import get_template, make_messages, write_tokenizer
+from tests.support.processes.ranks import single_rank_env
+from tools.recipes import CONFIGS, Recipe
+
+from .counting import NEXT_GROUP_SIZE, measure
+from .model import ControlResult, TrainerResult
+
+PROMPT_TOKENS = 45
+TEMPLATE_TOKENS = 22
+SKIPPED_FUNCTIONS = (
+    "ciuic_trainer.trainer.join_process_group",
+    "ciuic_trainer.model.document_mask.require_isolation",
+    "ciuic_trainer.engine_builder.load_pretrained_weights",
+    "ciuic_trainer.engine_builder.verify_dtypes",
+    "ciuic_trainer.trainer.compute_frozen_digest",
+    "ciuic_trainer.kernels.selection.require_close",
+    "ciuic_trainer.kernels.chunked_loss.require_close",
+    "ciuic_trainer.kernels.varlen_attention._check_kernel",
+    "ciuic_trainer.pretrained.source.LocalWeightFiles",
+    "deepspeed.runtime.zero.partitioned_param_coordinator.assert_ints_same_as_other_ranks",
+    "deepspeed.runtime.zero.partitioned_param_coordinator.assert_lst_len_same_as_other_ranks",
+    "deepspeed.runtime.zero.stage3.assert_ints_same_as_other_ranks",
+    "ciuic_trainer.checkpoints.async_writer.SnapshotWriter.prepare",
+    "torch.cuda.reset_peak_memory_stats",
+)
+"""These need the weights, values from the device, the other ranks or room for snapshots. The last hides the peak."""
+
+
+def run_trainer(recipe: Recipe, directory: Path) -> TrainerResult:
+    """Train on as many records as one step has, so that all steps do the same work."""
+    planned, ranks, budget = recipe.plan()
+    _join_as_rank_0(ranks)
+    # The allocator then raises an error if the recipe does not fit.
+    torch.cuda.set_per_process_memory_fraction(recipe.gpu_gb * 10**9 / torch.cuda.mem_get_info()[1])
+    patch("ciuic_trainer.trainer.measure_available_memory", lambda *_: replace(budget, snapshots=None)).start()
+    if planned.expert_parallel > 1:
+        _route_evenly(planned.expert_parallel)
+
+    model = write_tokenizer(directory / "model", get_template("llama3"))
+    (model / "config.json").write_text(json.dumps(_get_config(planned)))
+    data = _write_records(directory, recipe.count_step_records(), recipe.record_tokens)
+    fields = recipe.read_job()["spec"]["training"]
+    fields |= {"model": {"pretrained": str(model)}, "data": {"path": str(data), "heldOutEvery": 0}, "epochs": 9}
+    fields["accumulation"] = {"steps": planned.get_micro_steps()}  # The default would shrink for so few records.
+    fields["export"] = {"path": str(directory / "export")}
+    sizes: Any = dict.fromkeys(("world_size", "local_world_size"), ranks)
+    env = replace(single_rank_env(directory), accelerator="nvidia", dataset_dir=directory / "tokens", **sizes)
+    job = Trainer(env, Training.model_validate(fields), stop_requested=bool)
+    job.restore()
+
+    # DeepSpeed prefetches once it has traced a step. Rows of the full length give the highest memory use.
+    stepper = job.stepper
+    job.stepper = replace(stepper, packer=replace(stepper.packer, has_fixed_shape=True))
+    job.train_step()
+    passes = len(job.train_step().micro_losses)
+    job.stepper = stepper
+    return TrainerResult(
+        step=measure(job.train_step, recipe.record_tokens),
+        digests=measure(lambda: compute_state_digests(job.engine), 0),
+        lengths=[job.samples.count_tokens(job.order.sample(index)) for index in range(job.epoch.samples)],
+        passes=passes,
+        estimated_bytes=job.estimated_memory_bytes,
+        allocated_bytes=torch.cuda.max_memory_allocated(),
+    )
+
+
+def run_control(recipe: Recipe, lengths: list[int], micro_batch_size: int) -> ControlResult:
+    """Train on padded records with plain transformers, ZeRO-2 and activation checkpointing."""
+    training, ranks, _ = recipe.plan()
+    _join_as_rank_0(ranks)
+    patch("transformers.masking_utils.find_packed_sequence_indices", _skip).start()
+    records = ranks * micro_batch_size
+    # All ranks wait for the longest record of a pass.
+    widths = [max(lengths[start : start + records]) for start in range(0, len(lengths), records)]
+    with torch.device("cuda"):
+        model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**_get_config(training)), dtype=torch.bfloat16)
+    model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": True})
+    if training.lora is not None:
+        model.enable_input_require_grads()
+        adapters = LoraConfig(r=training.lora.rank, target_modules="all-linear")
+        model = get_peft_model(model, adapters, autocast_adapter_dtype=False)
+    config = {
+        "train_micro_batch_size_per_gpu": micro_batch_size,
+        "gradient_accumulation_steps": len(widths),
+        "gradient_clipping": 1.0,
+        "bf16": {"enabled": True},
+        "zero_optimization": {"stage": 2},
+    }
+    optimizer = torch.optim.AdamW([weight for weight in model.parameters() if weight.requires_grad], fused=True)
+    deepspeed.init_distributed("nccl", dist_init_required=False)
+    engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
+    engine.train()
+
+    def step() -> None:
+        for width in widths:
+            tokens = torch.zeros(micro_batch_size, width, dtype=torch.int64, device="cuda")
+            engine.backward(engine(input_ids=tokens, labels=tokens, use_cache=False).loss)
+            engine.step()
+
+    step()
+    return ControlResult(measure(step, recipe.record_tokens), torch.cuda.max_memory_allocated())
+
+
+def _skip(*_arguments: object, **_options: object) -> None:
+    pass
+
+
+def _get_config(training: Training) -> dict[str, Any]:
+    config = CONFIGS[str(training.model.pretrained)]
+    if config["model_type"] == "deepseek_v2":
+        fields = SUPPORTED["DeepSeek-V2-Lite, Coder-V2-Lite"] | config
+        return fields | {"q_lora_rank": None, "num_key_value_heads": config["num_attention_heads"]}
+    return config
+
+
+def _write_records(directory: Path, count: int, mean_tokens: int) -> Path:
+    """Write conversations whose lengths are the quantiles of a log-normal distribution. A letter is one token."""
+    lines = []
+    for index in range(count):
+        tokens = round(mean_tokens * math.exp(NormalDist(-0.03, 0.25).inv_cdf((index + 0.5) / count)))
+        messages = make_messages("q" * PROMPT_TOKENS, "a" * (tokens - PROMPT_TOKENS - TEMPLATE_TOKENS))
+        lines.append(json.dumps({"messages": messages}))
+    path = directory / "records.jsonl"
+    path.write_text("\n".join(lines))
+    return path
+
+
+def _join_as_rank_0(world_size: int) -> None:
+    os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE=str(world_size))
+    for name in SKIPPED_FUNCTIONS:
+        patch(name, _skip, create=name.startswith("deepspeed")).start()
+    torch.backends.cuda.enable_cudnn_sdp(False)
+    torch.cuda.set_device(0)
+    distributed: Any = torch.distributed
+    distributed.init_process_group("nccl", store=distributed.HashStore(), rank=0, world_size=world_size)
+    new_group = distributed.new_group
+
+    def create_group(ranks: Any = None, *arguments: Any, **options: Any) -> Any:
+        NEXT_GROUP_SIZE.value = len(ranks) if ranks else world_size
+        return new_group(ranks, *arguments, **options)
+
+    distributed.new_group = create_group
+
+
+def _route_evenly(ranks: int) -> None:
+    """Send equally many tokens to the experts of each rank, because the real counts read as 0."""
+    forward = expert_parallel._forward
+    to_list = torch.Tensor.tolist
+
+    def forward_evenly(*arguments: Any) -> Any:
+        sizes = [(arguments[4].numel() + rank) // ranks for rank in range(ranks)]
+
+        def read_sizes(tensor: torch.Tensor) -> Any:
+            return [sizes, sizes] if tensor.shape == (2, ranks) else to_list(tensor)
+
+        with patch.object(torch.Tensor, "tolist", read_sizes):
+            return forward(*arguments)
+
+    patch.object(expert_parallel, "_forward", forward_evenly).start()
