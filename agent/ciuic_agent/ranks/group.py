@@ -179,7 +179,7 @@ class RankGroup:
         if self.parents is not None and self._survivors.parents:
             self.parents.terminate_workers(self._ranks)
             return
-        if self._config.is_guest:
+        if self._is_guest:
             interrupt_shells(os.getpid(), procfs.scan_processes())
         self.processes.terminate()
 
