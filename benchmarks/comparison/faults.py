@@ -19,7 +19,7 @@ from benchmarks.cluster import kubectl
 from benchmarks.comparison.results import Fault, Recovery, Sample
 from benchmarks.comparison.schemes import NAME, PATIENCE, TIMEOUT_SECONDS, Resource, Scheme
 from benchmarks.comparison.workloads import SAVE_STEP, Workload
-from ciuic.hook.saves.save_requests import WARMUP_SAVES
+from ciuic.hook.saves.schedule import WARMUP_SAVES
 from ciuic_api.names import LABEL_SLOT, SPARE, slot_label
 from ciuic_api.stored_status import unpack_status
 from tests.support.cluster import jobs
