@@ -67,15 +67,11 @@ def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int)
 
 def build_test_job(metadata: Json, spec: Json) -> Json:
     """Return a job that trains the Tiny model until it is stopped, on the hardware that `spec` describes."""
-    # A snapshot must outlive a heartbeat interval to appear in the status, and steps on GPUs are fast.
-    snapshot_steps = 5 if spec.get("accelerator") == "cpu" else 50
     spec |= {
         "training": {
             "steps": 10**6,
             "eval": {"everySteps": 0},
             "learningRate": {"peak": 0.002},
-            "snapshots": {"everySteps": snapshot_steps},
-            "checkpointEverySteps": 100,
         },
         "alerts": [],  # Its failures are deliberate.
         "watchdog": {
