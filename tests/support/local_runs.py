@@ -62,7 +62,9 @@ class LocalRun:
             time.sleep(0.05)
 
     def wait(self) -> int:
-        return self.process.wait(TIMEOUT_SECONDS)
+        code = self.process.wait(TIMEOUT_SECONDS)
+        assert "the agent failed with an unexpected error" not in self.machine.get_run(self.name).log.read_text()
+        return code
 
     def list_processes(self) -> list[psutil.Process]:
         """Return the agent and all processes of the job."""
