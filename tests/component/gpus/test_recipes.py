@@ -58,6 +58,8 @@ async def test_recipe_trains_resumes_exactly_and_exports(
     fields |= {"sequenceLength": 64, "expertParallel": min(ranks, fields.get("expertParallel", 1))}
     if "steps" in fields:
         fields["steps"] = 3
+    else:
+        fields["accumulation"] = {"steps": 4}
     fields["data"]["path"] = MODELSCOPE_SCHEME + dataset_id
     has_room = "7b" not in recipe.file  # One recipe uploads from the device, without snapshots.
     write_model(tmp_path / "model", SUPPORTED[SHRUNKEN[CONFIGS[model_id]["model_type"]]])

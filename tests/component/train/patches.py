@@ -37,7 +37,9 @@ def with_varlen_attention(*patches: Any, ignore_boundaries: bool = False) -> Non
     """Emulate the GPU's variable-length attention kernel with one call per document, and apply further patches."""
     import torch
 
-    def varlen_attn(query: Any, key: Any, value: Any, boundaries: Any, *_: Any, **options: Any) -> Any:
+    def varlen_attn(
+        query: Any, key: Any, value: Any, boundaries: Any, *_: Any, enable_gqa: bool, **options: Any
+    ) -> Any:
         assert boundaries.dtype == torch.int32 and query.shape[2] == value.shape[2]
         left, right = options["window_size"]
         lengths = [len(query)] if ignore_boundaries else boundaries.diff().tolist()
@@ -54,7 +56,7 @@ def with_varlen_attention(*patches: Any, ignore_boundaries: bool = False) -> Non
                     inputs[2],
                     attn_mask=mask,
                     scale=options["scale"],
-                    enable_gqa=options["enable_gqa"],
+                    enable_gqa=enable_gqa,
                 )
             )
         return torch.cat(outputs, dim=1).transpose(0, 1)
