@@ -1,4 +1,4 @@
-"""Run each recipe at its real size on a simulated GPU without kernels, and model its speed. This takes 10 minutes.
+"""Run each recipe at its real size on a simulated GPU without kernels, and model its speed. This takes 5 minutes.
 
 It updates docs/measurements/benchmarks.md. `make gen` copies the durations from there to the recipes' table.
 """
