@@ -36,6 +36,8 @@ from .manifest import LocalJob
 from .runner import Runner, parse_job
 
 REFRESH_SECONDS = 0.25
+ECHO_SECONDS = 0.1
+"""A wrapper such as `timeout` can deliver one signal twice within this time."""
 LOCK_SECONDS = 3.0
 """Views take the lock for a moment, and the agent of a killed runner keeps it until the ranks are gone."""
 STORE_REASONS = (Reason.WAITING_FOR_STORE, Reason.STORE_REFUSED)
@@ -124,10 +126,12 @@ def _announce(run: RunDirectory, body: Json, job: JobSummary) -> None:
 def _handle_signals(runner: Runner) -> list[int]:
     """Make the usual signals stop the run, and return a list that collects them."""
     received: list[int] = []
+    times: list[float] = []
 
     def stop(number: int, _frame: object) -> None:
+        times.append(time.monotonic())
         # A closing terminal sends several signals, so only Ctrl+C can skip the save.
-        runner.stop(at_once=number == signal.SIGINT and bool(received))
+        runner.stop(at_once=number == signal.SIGINT and times[-1] - times[0] > ECHO_SECONDS)
         received.append(number)
         if number == signal.SIGHUP:
             _discard_output()

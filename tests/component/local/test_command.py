@@ -134,7 +134,8 @@ def test_nohup_ignores_a_hangup_and_a_second_ctrl_c_stops_at_once(project: Path)
         assert run.wait_until(lambda job: job.step > step + 40).state == State.RUNNING
         processes = run.list_processes()
         run.process.send_signal(signal.SIGINT)
-        run.wait_until(lambda job: job.state == State.SUSPENDING)
+        step = run.wait_until(lambda job: job.state == State.SUSPENDING).step
+        run.wait_until(lambda job: job.step > step + 5)
         run.process.send_signal(signal.SIGINT)
         assert run.wait() == 130
     assert not any(process.is_running() for process in processes)
