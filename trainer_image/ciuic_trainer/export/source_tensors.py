@@ -8,6 +8,7 @@ needs, and has no access to the files. `_bind` reads them once per entry on ever
 the result.
 """
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -31,6 +32,7 @@ STORED_DTYPES = {
 }
 
 Tensors = dict[str, torch.Tensor]
+MAX_ROUNDED_FRACTION = 0.25
 
 
 class Weight(NamedTuple):
@@ -158,7 +160,7 @@ def _describe_trained(
             tensors[part.name] = values.reshape(part.shape)
             if weight.is_update:
                 original = _decode(part.name, inputs, stored, description).float()
-                tensors[part.name] = (original + tensors[part.name]).to(weight.dtype)
+                tensors[part.name] = add_update(original, tensors[part.name], weight.dtype)
             if part.name not in scales:
                 continue
             scale = scales[part.name]
@@ -173,6 +175,19 @@ def _describe_trained(
 
     originals = _select_with_scales([part.name for part in parts], stored) if weight.is_update else {}
     return _Recipe(size_bytes, originals, build, weight.skip or weight.load)
+
+
+def add_update(original: torch.Tensor, update: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    """Return the sum of two fp32 tensors of the same shape as `dtype`, and warn if that loses much of the update."""
+    exact = original + update
+    rounded = exact.to(dtype)
+    if (rounded - exact).norm() > MAX_ROUNDED_FRACTION * update.norm() > 0:
+        warnings.warn(
+            f"Merging into {dtype} rounds away much of what the adapters have learned. For an exact result, set"
+            " training.export.format to Adapter, or export the checkpoint with --adapter or --dtype fp32.",
+            stacklevel=1,
+        )
+    return rounded
 
 
 def _describe_untrained(name: str, stored: Mapping[str, _Stored], description: Description) -> _Recipe:
