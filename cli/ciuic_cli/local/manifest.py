@@ -3,6 +3,7 @@
 Each setting is applied, listed as not applied because it only concerns pods, or refused with the local remedy.
 """
 
+import glob
 import hashlib
 import json
 import os
@@ -126,7 +127,7 @@ def _read_job(task: Task) -> Json:
         name = generate_name(Path.cwd().name, hashlib.sha256(identity.encode()).hexdigest()[:6])
     if task.command or not job:
         job = build_project_job(job, task, name, NAMESPACE)
-    labels = job["metadata"].get("labels", {})
+    labels = {names.LABEL_WATCHDOG: "true"} | job["metadata"].get("labels", {})
     annotations = job["metadata"].get("annotations", {})
     checkpoint = job["spec"].setdefault("checkpoint", {})
     for values in (labels, annotations):
@@ -216,7 +217,7 @@ def _resolve_paths(spec: Json, base: Path) -> None:
     """Make the paths of a job absolute. They are relative to `base`, the directory of its file."""
     training = spec.get("training", {})
     for field, owner, path in list_training_files(training, base):
-        if not path.exists():
+        if not path.exists() and not glob.has_magic(owner["path"]):
             raise ClientError(f"{field} is {owner['path']}, but {path} does not exist; correct the path")
         owner["path"] = str(path)
     read_chat_template(training.get("data", {}), base)

@@ -18,6 +18,7 @@ import pytest
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV
 from ciuic.system import procfs
 from ciuic_agent.guest import remove_leftovers
+from ciuic_cli.local.foreground import ECHO_SECONDS
 from tests.support import simulated_gpus, workloads
 from tests.support.local_runs import PROGRAM, LocalRun, start_run
 from tests.support.needs import require
@@ -107,6 +108,7 @@ def test_fault_spares_bystanders_and_leaves_nothing(project: Path, fault: str) -
         if fault == "two interrupts":
             run.process.send_signal(signal.SIGINT)
             run.wait_until(lambda job: job.stop)
+            time.sleep(ECHO_SECONDS)  # A faster signal would count as the same one.
             run.process.send_signal(signal.SIGINT)
             assert run.wait() == 130
         elif fault in ("rank", "hang", "agent", "reaper"):

@@ -78,6 +78,12 @@ def test_paths_are_relative_to_the_file_and_the_store_to_the_shell(tmp_path: Pat
     assert spec["checkpoint"]["path"] == f"{tmp_path}/store"
 
 
+def test_minimal_file_has_the_watchdog_and_may_name_a_pattern(tmp_path: Path) -> None:
+    job = build({"training": {"model": {"pretrained": "a/b"}, "data": {"path": "./*.jsonl"}}}).body
+    assert job["spec"]["training"]["data"]["path"] == f"{tmp_path}/jobs/*.jsonl"
+    assert job["metadata"]["labels"] == {"ciuic.io/watchdog": "true"}
+
+
 def test_saves_of_a_command_are_not_copied_to_the_same_disk(hints: list[str]) -> None:
     job = build(SCRIPT | {"checkpoint": {"path": "s3://bucket"}}, store="store")
     assert job.body["spec"]["checkpoint"] == {} and "store is not used" in hints[0]

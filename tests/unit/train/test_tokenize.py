@@ -300,3 +300,9 @@ def test_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Non
     assert END_TOKEN in (tmp_path / "out" / TOKENIZER).read_text()
     with pytest.raises(SystemExit, match=r"error: .*nowhere cannot be read"):
         main([str(tmp_path / "nowhere"), str(tmp_path / "out")])
+
+
+def test_metadata_of_a_saved_dataset_is_not_data(tmp_path: Path) -> None:
+    for name in ("data.arrow", "dataset_info.json", "state.json"):
+        (tmp_path / name).write_text("{}")
+    assert [Path(file.name).name for file in find_local_files(str(tmp_path))] == ["data.arrow"]

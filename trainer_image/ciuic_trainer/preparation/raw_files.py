@@ -18,6 +18,8 @@ JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
 TOKEN_SUFFIXES = (".bin", ".npy")
 SECONDARY_SUFFIXES = (".arrow", ".csv", ".tsv")
 """In a directory, these files count only if there are no others. They are often metadata."""
+DATASET_METADATA = ("dataset_info.json", "dataset_dict.json", "state.json")
+"""The datasets library writes these beside the data."""
 TABLE_SUFFIXES = (".parquet", *SECONDARY_SUFFIXES)
 DATA_SUFFIXES = (*JSON_SUFFIXES, *TABLE_SUFFIXES, ".txt", *TOKEN_SUFFIXES)
 REMOTE_BLOCK_BYTES = 16 * 1024**2
@@ -88,7 +90,8 @@ def find_remote_files(url: str, env: RankEnv) -> list[RawFile]:
 
 def _is_data_file(relative_path: str) -> bool:
     is_hidden = any(part.startswith((".", "_")) for part in relative_path.split("/"))
-    return not is_hidden and split_suffixes(relative_path)[0] in DATA_SUFFIXES
+    is_metadata = Path(relative_path).name in DATASET_METADATA
+    return not is_hidden and not is_metadata and split_suffixes(relative_path)[0] in DATA_SUFFIXES
 
 
 def _drop_secondary_files(files: list[RawFile]) -> list[RawFile]:
