@@ -28,7 +28,7 @@ def build_spec(inputs: str, s3: S3Server) -> dict[str, Any]:
         "model": {"pretrained": f"{inputs}/model"},
         "data": {"path": f"{inputs}/chat.jsonl"},
         "checkpointEverySteps": 20,
-        "lora": {},
+        "lora": {"rank": 8},
         "sequenceLength": 64,
         "learningRate": {"peak": 1e-4},
     }

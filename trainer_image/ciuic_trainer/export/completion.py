@@ -120,9 +120,11 @@ class CompletionExport:
 
     def _claim(self, folder: Folder, path: str) -> None:
         names = [name for name in folder.list_files() if not name.startswith(".")]
+        # The export inside a run passes to the job that continues that run.
+        is_inherited = path.startswith(RUN_SCHEME) and PROVENANCE in names
         if not names:
             write_file(folder, PROVENANCE, encode_json({"job": self._env.job}))
-        elif read_exporting_job(folder) != self._env.job:
+        elif not is_inherited and read_exporting_job(folder) != self._env.job:
             raise ConfigurationError(
                 f"{FIELD}: {path} has files that this job did not export, such as {names[0]}; choose an empty location"
             )
