@@ -90,7 +90,7 @@ def list_large_files(directory: Path) -> list[str]:
 def test_fault_spares_bystanders_and_leaves_nothing(project: Path, fault: str) -> None:
     arguments = write_job(project, command=[*LOOP, "out"], watchdog={"timeouts": {"stepSeconds": 5}})
     env = {MIN_INTERVAL_ENV: "3600"}
-    shared = Path(tempfile.mktemp(dir="/dev/shm", prefix="torch_"))
+    shared = Path(tempfile.mktemp(dir="/dev/shm", prefix="bystander-"))  # Concurrent tests clean up torch_*.
     with start_run(project, *arguments, env=env) as run:
         seen = wait_for_loop(run, project / "out")
         shared.touch()  # A pod's agent would delete this file, because it is new and unused.
