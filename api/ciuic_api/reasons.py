@@ -305,17 +305,6 @@ class Reason(enum.StrEnum):
         command=_EVENTS,
         blocks=True,
     )
-    WAITING_FOR_OLD_PODS = Entry(
-        "WaitingForOldPods",
-        Severity.WARNING,
-        Text("A pod of a deleted job with the same name is still terminating.", "已删除的同名任务仍有 Pod 正在终止。"),
-        remedy=Text(
-            "If the pod does not go away, check its node and its finalizers.",
-            "如果该 Pod 长时间未消失，请检查其节点和 finalizer。",
-        ),
-        command=_PODS,
-        blocks=True,
-    )
     UNSCHEDULABLE = Entry(
         "Unschedulable",
         Severity.CRITICAL,
@@ -874,13 +863,6 @@ class Reason(enum.StrEnum):
         ),
         command=_ALL_LOGS,
         alert=Alerting.UNTIL_RESOLVED,
-    )
-    CHECKPOINT_NOT_DETECTED = Entry(
-        "CheckpointNotDetected",
-        Severity.INFO,
-        Text("The script has saved no checkpoint yet.", "脚本尚未保存检查点。"),
-        effect=Text("This is normal while the script starts.", "脚本启动期间属正常现象。"),
-        alert=Alerting.ON_REQUEST,
     )
     CHECKPOINT_UNUSED = Entry(
         "CheckpointUnused",

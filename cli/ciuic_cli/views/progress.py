@@ -3,7 +3,7 @@
 import re
 
 from ciuic_api.plurals import format_count
-from ciuic_api.reasons import Reason, Severity
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import CONTINUED
@@ -55,7 +55,7 @@ class ProgressReporter:
                 text = f"{job.state}: {_describe_problem(job.problem)}"
             texts[re.sub(r"\d+", "", text)] = text  # Another count or pod is not worth a line.
         for warning in job.other_warnings:
-            if Reason.parse(warning.reason).entry.severity is not Severity.INFO and job.state != State.FAILED:
+            if job.state != State.FAILED:
                 texts[warning.reason] = f"warning: {_describe_problem(warning)}"
         changes = [text for key, text in texts.items() if key not in self._reported]
         self._reported = set(texts)

@@ -200,7 +200,7 @@ async def test_recreated_job_waits_for_old_pods(operator: OperatorProcess, job: 
     job.kubectl("delete", "dsj", "tiny")
     job.apply()
     job.kubectl("delete", "pods", "--all", "--wait=false")
-    status = await job.wait_for_status("it waits", reason="WaitingForOldPods")
+    status = await job.wait_for_status("it waits", reason="WaitingForPods")
     assert "tiny-0-0" in status["message"] and status["attempt"] == 0
     assert job.uids() == {"tiny-0-0": old["tiny-0-0"]}
     job.kubectl("delete", "pod", "tiny-0-0", "--grace-period=0", "--force")

@@ -82,7 +82,7 @@ def wait_for_old_pods(world: World) -> Plan | None:
     names = ", ".join(sorted(world.foreign_pods)[:4])
     count = format_count(len(world.foreign_pods), "pod")
     message = f"Waiting for {count} of a deleted job with the same name to terminate: {names}."
-    return make_wait_plan(world, WaitKind.INTERVENTION, Reason.WAITING_FOR_OLD_PODS, message, recheck_after=1.0)
+    return make_wait_plan(world, WaitKind.TERMINATION, Reason.WAITING_FOR_PODS, message, recheck_after=1.0)
 
 
 def delete_duplicate_pods(world: World) -> Plan | None:

@@ -13,7 +13,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, DrainDeadline, JobStatus, State
 from ciuic_api.status.problems import MAX_FINDINGS, NO_OUTPUTS
 from ciuic_api.status.waits import WaitKind
-from ciuic_api.wire.messages import CheckpointUse, Finding, Report
+from ciuic_api.wire.messages import CheckpointUse, Finding
 from ciuic_operator.model.plan import KEEP, Detection, EmitEvent, Notice, Plan
 from ciuic_operator.model.status import find_warning, is_overdue, join_sentences, update_last_failure, update_status
 from ciuic_operator.model.world import World
@@ -21,10 +21,6 @@ from ciuic_operator.planner.checkpoints.requests import UPLOADS_PER_DRAIN, saves
 from ciuic_operator.planner.stop import get_step_seconds, rank_grace_seconds
 from ciuic_operator.pods.sizing import TERMINATION_GRACE_SECONDS, termination_grace_seconds
 
-EARLY_NOTICE_SECONDS = 10.0
-STARTUP_SECONDS = 600.0
-"""The status shows that nothing is saved yet after the first time. Without a step, the script may be loading or
-compiling until the second."""
 UNUSED_SECONDS = 1800.0
 """After this time, a script that shows no sign of saving checkpoints causes an alert."""
 FIELD = "podTemplate.spec.terminationGracePeriodSeconds"
@@ -39,34 +35,19 @@ def check_checkpoint_unused(world: World, status: JobStatus) -> Detection:
     """Report a script that saves nothing that the job could restore. The result is kept while no script is running."""
     if status.state is State.COMPLETE and world.job.spec.code is not None:
         return None  # Nothing is left to protect, and the working directory is in the store.
-    use = _get_checkpoint_use(world, status)
-    if use is None:
+    leader = world.get_leader_report(status.attempt)
+    if leader is None or (use := leader.checkpoint_use) is None:
         return KEEP
     for slot, report in world.reports.items():
         if report.checkpoint_use is not None and report.checkpoint_use.problem:
             return Notice(report.checkpoint_use.problem, slot)
     if _saves_checkpoints(status, use):
         return None
-    is_late = status.state is State.COMPLETE or use.running_seconds >= UNUSED_SECONDS
-    if is_late or _trains_unprotected(world, world.reports[0]):
+    checkpoint = world.job.spec.checkpoint
+    has_ignored_directory = status.state is State.COMPLETE and checkpoint is not None and checkpoint.directory
+    if has_ignored_directory or use.running_seconds >= UNUSED_SECONDS:
         return Notice("The script has saved no checkpoint that the job can restore.", remedy=_describe_remedy(world))
     return None if status.state is State.FAILED else KEEP
-
-
-def check_checkpoint_not_detected(world: World, status: JobStatus) -> Detection:
-    """Show that nothing is saved yet, until a checkpoint appears or CheckpointUnused takes over."""
-    if find_warning(status, Reason.CHECKPOINT_UNUSED) is not None or status.state in TERMINAL:
-        return None
-    use = _get_checkpoint_use(world, status)
-    if use is None:
-        return KEEP
-    if _saves_checkpoints(status, use):
-        return None
-    patience_seconds = EARLY_NOTICE_SECONDS if world.has_attempt_stepped else STARTUP_SECONDS
-    if use.running_seconds < patience_seconds:
-        return KEEP
-    cause = "No checkpoints are being saved yet, which is normal while the script starts."
-    return Notice(cause, remedy=_describe_remedy(world))
 
 
 def remember_unprotected_save(world: World, status: JobStatus) -> JobStatus:
@@ -154,23 +135,8 @@ def _check_lack_of_outputs(world: World, status: JobStatus) -> Notice | None:
     )
 
 
-def _get_checkpoint_use(world: World, status: JobStatus) -> CheckpointUse | None:
-    leader = world.get_leader_report(status.attempt)
-    return leader.checkpoint_use if leader is not None else None
-
-
 def _saves_checkpoints(status: JobStatus, use: CheckpointUse) -> bool:
     return use.detected or status.last_checkpoint is not None or status.restored is not None
-
-
-def _trains_unprotected(world: World, leader: Report) -> bool:
-    """Return whether training has begun although there is no directory to watch.
-
-    A framework is detected before step 1.
-    """
-    checkpoint = world.job.spec.checkpoint
-    has_no_directory = checkpoint is not None and checkpoint.directory is None and world.job.spec.code is None
-    return has_no_directory and any(rank.step > 0 for rank in leader.ranks)
 
 
 def _describe_remedy(world: World) -> str:

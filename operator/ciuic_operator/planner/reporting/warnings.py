@@ -52,7 +52,6 @@ from ciuic_operator.planner.waits import check_stuck_pods
 
 from .checkpoint_risks import (
     check_automatic_saves,
-    check_checkpoint_not_detected,
     check_checkpoint_unused,
     check_findings,
     check_grace_period,
@@ -441,7 +440,6 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.CHECKPOINT_AT_RISK: check_findings,
     Reason.OUTPUTS_NOT_SAVED: check_outputs,
     Reason.CHECKPOINT_UNUSED: check_checkpoint_unused,
-    Reason.CHECKPOINT_NOT_DETECTED: check_checkpoint_not_detected,
     Reason.REPLICATION_LAGGING: _check_replication,
     Reason.GRACE_PERIOD_TOO_SHORT: check_grace_period,
     Reason.TRANSPORT_DEGRADED: check_transport,

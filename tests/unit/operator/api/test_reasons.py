@@ -26,7 +26,7 @@ def test_every_text_is_a_sentence_in_both_languages() -> None:
 def test_every_problem_that_needs_a_user_has_a_remedy() -> None:
     for reason in Reason:
         entry = reason.entry
-        if entry.blocks or entry.severity is Severity.CRITICAL or (entry.alert and entry.severity is not Severity.INFO):
+        if entry.blocks or entry.severity is Severity.CRITICAL or entry.alert:
             assert entry.remedy is not None, reason
 
 
@@ -44,7 +44,7 @@ def test_all_warnings_fit_in_the_status_and_each_can_alert() -> None:
 def test_warnings_of_healthy_jobs_alert_only_on_request() -> None:
     route = AlertRoute(receiver="oncall")
     assert route.accepts(Reason.REPLICATION_LAGGING)
-    assert not route.accepts(Reason.STEPS_SKIPPED) and not route.accepts(Reason.CHECKPOINT_NOT_DETECTED)
+    assert not route.accepts(Reason.STEPS_SKIPPED)
 
 
 @pytest.mark.parametrize("node", ["node7", None])

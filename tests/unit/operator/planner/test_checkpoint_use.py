@@ -6,12 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from ciuic_api.spec.alerts import AlertRoute
-from ciuic_api.status.job import TERMINAL, State
+from ciuic_api.status.job import State
 from ciuic_api.wire.messages import CheckpointUse, Finding, RankState, SaveReport
 from ciuic_operator import planner
 from ciuic_operator.model.status import find_warning
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
-from ciuic_operator.planner.reporting.checkpoint_risks import check_checkpoint_not_detected
 from tests.support.builders import (
     NOW,
     PODS,
@@ -51,29 +50,24 @@ def observe(
     return after, [alert.kind for alert in alerts if AlertRoute(receiver="oncall").accepts(alert.kind)]
 
 
-@pytest.mark.parametrize(
-    "evidence", [{"step": 1}, {"running_seconds": 1800}, {"detected": True, "problem": "Disabled."}]
-)
-def test_unused_path_is_shown_early_and_alerts_once(evidence: dict[str, Any]) -> None:
-    assert not observe(status(), running_seconds=300)[0].warnings, "the script may be compiling"
-    early, alerts = observe(status(), running_seconds=600)
-    assert find_warning(early, "CheckpointNotDetected") and alerts == []
-    confirmed, alerts = observe(early, **evidence)
+@pytest.mark.parametrize("evidence", [{"running_seconds": 1800}, {"detected": True, "problem": "Disabled."}])
+def test_unused_path_alerts_once(evidence: dict[str, Any]) -> None:
+    confirmed, alerts = observe(status(), **evidence)
     assert [entry.reason for entry in confirmed.warnings] == ["CheckpointUnused"]
     assert alerts == ["CheckpointUnused"] and observe(confirmed, **evidence)[1] == []
     assert not find_warning(observe(confirmed, detected=True)[0], "CheckpointUnused")
 
 
-@pytest.mark.parametrize("state", sorted(TERMINAL))
-def test_finished_script_is_not_said_to_be_starting(state: State) -> None:
-    early, _ = observe(status(), running_seconds=600)
-    finished = status(state=state, warnings=early.warnings)
-    script = job(finished, training=None, command=["python", "train.py"])
-    assert check_checkpoint_not_detected(world(script, PODS, {}), finished) is None
+@pytest.mark.parametrize(("directory", "reasons"), [(None, []), ("/output", ["CheckpointUnused"])])
+def test_short_job_without_a_save_warns_only_about_a_named_directory(directory: str | None, reasons: list[str]) -> None:
+    after, _ = observe(status(State.COMPLETE), 50, directory)
+    assert [warning.reason for warning in after.warnings] == reasons
 
 
-def test_steps_before_the_first_save_to_a_directory_cause_no_alert() -> None:
-    assert observe(status(), step=50, directory="/output", running_seconds=600)[1] == []
+@pytest.mark.parametrize("directory", [None, "/output"])
+@pytest.mark.parametrize("step", [0, 50])
+def test_script_that_has_not_saved_yet_has_no_warning(step: int, directory: str | None) -> None:
+    assert not observe(status(), step, directory, running_seconds=1799)[0].warnings
 
 
 def test_findings_alert_once_with_their_remedy() -> None:

@@ -77,6 +77,14 @@ def test_warning_event_is_repeated_only_when_its_message_changes() -> None:
     assert not receiver_warning(right) and events(right) == []
 
 
+def test_pods_of_a_deleted_job_are_a_problem_only_after_a_deadline() -> None:
+    base = world(job(), foreign_pods=("tiny-0-0",))
+    waiting = planner.plan(base).status
+    assert waiting.problem is None and not waiting.warnings
+    late = planner.plan(replace(base.with_status(waiting), now=NOW + timedelta(minutes=11))).status
+    assert "deleted job" in get_warning_text(late, "WaitOverdue")
+
+
 def test_finished_job_still_gets_warnings() -> None:
     ended = status(State.COMPLETE, reason="Completed", completion_time="2026-11-30T11:59:59Z")
     assert events(planner.plan(receiver_world(ended, "a")))

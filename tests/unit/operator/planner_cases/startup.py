@@ -60,7 +60,7 @@ CASES: tuple[Case, ...] = (
     Case(
         "pods of a deleted job with the same name terminate first",
         world(job(), foreign_pods=("tiny-0-0",)),
-        Reason.WAITING_FOR_OLD_PODS,
+        Reason.WAITING_FOR_PODS,
         all_of(creates(), message_contains("tiny-0-0")),
     ),
     Case(
