@@ -108,10 +108,6 @@ _FIX_AND_RETRY = Text(
 _READ_STACKS = Text(
     "Read the stack traces to see where the ranks are waiting.", "请查看调用栈，确认各 rank 在何处等待。"
 )
-_REQUEUED = Text(
-    "The job saves a final checkpoint and is scheduled again. This does not count as a restart.",
-    "任务保存最终检查点后重新调度，不计入重启次数。",
-)
 
 
 class Reason(enum.StrEnum):
@@ -171,19 +167,14 @@ class Reason(enum.StrEnum):
         "PreparingPods",
         Severity.INFO,
         Text(
-            "The pods are stopping any old ranks and running their checks.",
-            "Pod 正在终止遗留的训练进程（如有）并执行检查。",
+            "The pods are stopping any old ranks, running their checks and looking for checkpoints.",
+            "Pod 正在终止遗留的训练进程（如有）、执行检查并查找检查点。",
         ),
     )
     SAVING_CHECKPOINT = Entry(
         "SavingCheckpoint",
         Severity.INFO,
         Text("The latest checkpoint is being uploaded before a pod is replaced.", "正在上传最新检查点，随后替换 Pod。"),
-    )
-    SELECTING_CHECKPOINT = Entry(
-        "SelectingCheckpoint",
-        Severity.INFO,
-        Text("The operator is selecting the checkpoint to resume from.", "正在选择用于恢复的检查点。"),
     )
     RESTORING = Entry("Restoring", Severity.INFO, Text("The ranks are restoring a checkpoint.", "正在从检查点恢复。"))
     STARTED = Entry(
@@ -216,11 +207,6 @@ class Reason(enum.StrEnum):
         Severity.INFO,
         Text("An elastic job saves a checkpoint and restarts on more nodes.", "弹性任务保存检查点后扩容重启。"),
     )
-    PREPARING_MOVE = Entry(
-        "PreparingMove",
-        Severity.INFO,
-        Text("A replacement is starting for a pod that must leave its node.", "正在为需要迁移的 Pod 启动替代 Pod。"),
-    )
     DRAINING = Entry(
         "Draining",
         Severity.INFO,
@@ -229,20 +215,17 @@ class Reason(enum.StrEnum):
             "All ranks write a checkpoint, and the job resumes from it.", "所有 rank 先保存检查点，随后从该检查点恢复。"
         ),
     )
-    PREEMPTED = Entry(
-        "Preempted",
-        Severity.INFO,
-        Text("Kueue needs the job's quota for another job.", "任务被 Kueue 抢占。"),
-        effect=_REQUEUED,
-    )
     REQUEUING = Entry(
         "Requeuing",
         Severity.INFO,
         Text(
-            "The job's Workload or PodGroup was evicted or deleted, or no longer matches the job.",
-            "任务的 Workload 或 PodGroup 已失效。",
+            "The job's Workload or PodGroup was preempted, evicted or deleted, or no longer matches the job.",
+            "任务的 Workload 或 PodGroup 被抢占或已失效。",
         ),
-        effect=_REQUEUED,
+        effect=Text(
+            "The job saves a final checkpoint and is scheduled again. This does not count as a restart.",
+            "任务保存最终检查点后重新调度，不计入重启次数。",
+        ),
     )
     UPDATING = Entry(
         "Updating",
@@ -364,23 +347,15 @@ class Reason(enum.StrEnum):
     WAITING_FOR_STORE = Entry(
         "WaitingForStore",
         Severity.CRITICAL,
-        Text("The checkpoint store is not responding.", "检查点存储无响应。"),
-        remedy=Text(
-            "Check that the pods can reach the store."
-            " For S3, check the scheme, host and port of checkpoint.s3.endpoint.",
-            "请检查 Pod 能否访问存储。使用 S3 时，请检查 checkpoint.s3.endpoint 的协议、主机和端口。",
-        ),
-        command=_ALL_LOGS,
-        blocks=True,
-    )
-    WAITING_FOR_CHECKPOINT = Entry(
-        "WaitingForCheckpoint",
-        Severity.WARNING,
         Text(
-            "A pod has been waiting for its checkpoint shards for over a minute.",
-            "Pod 超过一分钟仍未获取到检查点分片。",
+            "The checkpoint store, or a pod that has the checkpoint, is not responding.",
+            "检查点存储或持有检查点的 Pod 无响应。",
         ),
-        remedy=Text("Check that the pod can reach the store and its peers.", "请检查该 Pod 能否访问存储和其他 Pod。"),
+        remedy=Text(
+            "Check that the pods can reach the store and each other."
+            " For S3, check the scheme, host and port of checkpoint.s3.endpoint.",
+            "请检查 Pod 能否访问存储及其他 Pod。使用 S3 时，请检查 checkpoint.s3.endpoint 的协议、主机和端口。",
+        ),
         command=_ALL_LOGS,
         blocks=True,
     )
@@ -450,18 +425,8 @@ class Reason(enum.StrEnum):
         "RestoreFailed",
         Severity.WARNING,
         Text("A checkpoint could not be restored.", "检查点恢复失败。"),
-        effect=Text("The job falls back to the previous checkpoint.", "任务回退到上一个检查点。"),
-    )
-    SNAPSHOT_CORRUPT = Entry(
-        "SnapshotCorrupt",
-        Severity.WARNING,
-        Text("A pod's in-memory copy of a checkpoint was corrupt.", "Pod 内存中的检查点副本已损坏。"),
         effect=Text(
-            "The job restores the checkpoint from a peer or the store, or else an older one.",
-            "任务从对等 Pod 或存储恢复该检查点，否则恢复较早的检查点。",
-        ),
-        remedy=Text(
-            "If this happens again on the same node, check its memory.", "如果同一节点再次出现此问题，请检查其内存。"
+            "The job uses another copy, or else the previous checkpoint.", "任务改用其他副本，否则回退到上一个检查点。"
         ),
     )
     LOAD_FAILED = Entry(
@@ -600,24 +565,38 @@ class Reason(enum.StrEnum):
     )
     WORLD_SIZE_MISMATCH = Entry(
         "WorldSizeMismatch",
-        Severity.CRITICAL,
+        Severity.WARNING,
         Text(
             "The command does not start one group of nodes x ranksPerNode workers.",
             "训练进程的 WORLD_SIZE 与 nodes x ranksPerNode 不一致。",
         ),
-        remedy=Text("Correct the launcher's options or launchMode.", "请修正启动器参数或 launchMode。"),
+        effect=Text(
+            "The job fails, unless it has one node or only a stage of the command differs.",
+            "除非任务只有一个节点或仅命令的某个阶段不一致，否则任务失败。",
+        ),
+        remedy=Text(
+            "Unless this is intended, start the workers with torchrun, without options for their number.",
+            "如非有意为之，请用 torchrun 启动训练进程，并且不要指定进程数量。",
+        ),
         command=_APPLY,
+        alert=Alerting.ONCE,
     )
     DIVERGED = Entry(
         "Diverged",
-        Severity.CRITICAL,
-        Text("Training diverged, and a rollback is off or cannot fix it.", "训练发散，且回滚未启用或无法恢复。"),
+        Severity.WARNING,
+        Text("Training has diverged.", "训练已发散。"),
+        effect=Text(
+            "A script's last finite checkpoint is pinned in the store."
+            " watchdog.onDivergence decides whether training continues.",
+            "脚本最后一个数值正常的检查点会固定保留在存储中。是否继续训练由 watchdog.onDivergence 决定。",
+        ),
         remedy=Text(
             "Lower the learning rate (training.learningRate.peak for the built-in trainer), or correct the data."
             " Then restart the job.",
             "请调低学习率（内置训练器为 training.learningRate.peak）或修正数据，然后重启任务。",
         ),
         command=f"{_APPLY} && kubectl deepseek restart {{job}} {{n}}",
+        alert=Alerting.UNTIL_RESOLVED,
     )
     PREPARATION_FAILED = Entry(
         "PreparationFailed",
@@ -714,19 +693,6 @@ class Reason(enum.StrEnum):
         command=_DIAGNOSTICS,
         alert=Alerting.PER_ATTEMPT,
     )
-    STAGE_SIZE_MISMATCH = Entry(
-        "StageSizeMismatch",
-        Severity.WARNING,
-        Text(
-            "A stage of the command does not train with nodes x ranksPerNode workers.",
-            "命令的某个阶段没有使用 nodes x ranksPerNode 个训练进程。",
-        ),
-        remedy=Text(
-            "Unless this is intended, start that stage with torchrun, without options for the number of workers.",
-            "如非有意为之，请用 torchrun 启动该阶段，并且不要指定进程数量。",
-        ),
-        alert=Alerting.ONCE,
-    )
     SLOW_RANK = Entry(
         "SlowRank",
         Severity.WARNING,
@@ -743,7 +709,7 @@ class Reason(enum.StrEnum):
     AGENT_UNREACHABLE = Entry(
         "AgentUnreachable",
         Severity.WARNING,
-        Text("The agent of a running pod has sent no heartbeat for a minute.", "Pod 的 agent 心跳中断超过一分钟。"),
+        Text("The operator gets no heartbeats from the agent of a running pod.", "Operator 收不到 Pod 的 agent 心跳。"),
         effect=Text(
             "Running ranks are not restarted, but hangs cannot be detected."
             " A pod that blocks a restart may be replaced.",
@@ -849,20 +815,23 @@ class Reason(enum.StrEnum):
         ),
         alert=Alerting.UNTIL_RESOLVED,
     )
-    REPLICATION_LAGGING = Entry(
-        "ReplicationLagging",
+    SNAPSHOTS_FAILING = Entry(
+        "SnapshotsFailing",
         Severity.WARNING,
-        Text("Snapshots have not reached a peer pod for a minute.", "快照超过一分钟未能复制到相邻 Pod。"),
+        Text(
+            "Automatic saves have stopped, or snapshots have not reached a peer pod for a minute.",
+            "自动保存已停止，或快照超过一分钟未能复制到相邻 Pod。",
+        ),
         effect=Text(
-            "Training continues, but losing a pod would lose all steps since the last uploaded checkpoint.",
-            "训练继续，但此时若丢失 Pod，将丢失上次上传检查点之后的全部进度。",
+            "Training continues, but a failure can lose all steps since the last uploaded checkpoint.",
+            "训练继续，但发生故障时可能丢失上次上传检查点之后的全部进度。",
         ),
         remedy=Text(
-            "Set a longer interval in training.snapshots.everySteps, or check the network between the pods.",
-            "请在 training.snapshots.everySteps 中设置更长的间隔，或检查 Pod 之间的网络。",
+            "Check the memory and the disk space of the pods, and the network between them.",
+            "请检查 Pod 的内存、磁盘空间以及 Pod 之间的网络。",
         ),
         command=_ALL_LOGS,
-        alert=Alerting.UNTIL_RESOLVED,
+        alert=Alerting.PER_ATTEMPT,
     )
     CHECKPOINT_UNUSED = Entry(
         "CheckpointUnused",
@@ -872,17 +841,6 @@ class Reason(enum.StrEnum):
         remedy=Text("Save checkpoints in checkpoint.directory.", "请将检查点保存到 checkpoint.directory。"),
         command=_ALL_LOGS,
         alert=Alerting.ONCE,
-    )
-    AUTOMATIC_SAVES_STOPPED = Entry(
-        "AutomaticSavesStopped",
-        Severity.WARNING,
-        Text("The job no longer makes automatic saves.", "任务已不再自动保存。"),
-        effect=Text(
-            "Training continues, but a crash can now repeat all steps since the script's own last save.",
-            "训练继续，但如果崩溃，可能重做脚本上次自行保存之后的所有步骤。",
-        ),
-        remedy=Text("Give the pods more memory or disk space.", "请为 Pod 增加内存或磁盘空间。"),
-        alert=Alerting.PER_ATTEMPT,
     )
     CHECKPOINT_AT_RISK = Entry(
         "CheckpointAtRisk",
@@ -1040,24 +998,19 @@ class Reason(enum.StrEnum):
         command=_ALL_LOGS,
         alert=Alerting.ONCE,
     )
-    NOTHING_TO_TRAIN = Entry(
-        "NothingToTrain",
-        Severity.WARNING,
-        Text("No step or save was seen after the checkpoint was restored.", "恢复检查点后，未观察到任何训练步或保存。"),
-        effect=Text("The results may be those of the earlier job.", "结果可能来自之前的任务。"),
-        remedy=Text(
-            "If the log shows no training either, the run had already finished;"
-            " raise the number of steps to train further.",
-            "如果日志中也没有训练记录，说明该 run 此前已完成；如需继续训练请增大总步数。",
-        ),
-        alert=Alerting.ONCE,
-    )
     EXITED_WITHOUT_TRAINING = Entry(
         "ExitedWithoutTraining",
         Severity.WARNING,
-        Text("The restarted script exited without a load or a step.", "重启后的脚本未加载检查点、未训练即退出。"),
-        effect=Text("The job is complete, but training may be unfinished.", "任务已完成，但训练可能并未结束。"),
-        remedy=Text("Read the script's log, and check its resume options.", "请查看脚本日志，并检查其恢复参数。"),
+        Text("The ranks exited without a step after a restart or a resume.", "重启或续训后，训练进程未训练即退出。"),
+        effect=Text(
+            "The job is complete, but its results may be unfinished or those of an earlier job.",
+            "任务已完成，但结果可能不完整，或来自之前的任务。",
+        ),
+        remedy=Text(
+            "Read the log. If the run had already finished, raise the number of steps to train further."
+            " Otherwise, check the script's resume options.",
+            "请查看日志。如果该 run 此前已完成，可增大总步数以继续训练；否则请检查脚本的恢复参数。",
+        ),
         command=_ALL_LOGS,
         alert=Alerting.ONCE,
     )
@@ -1124,138 +1077,55 @@ class Reason(enum.StrEnum):
         command=_DOCTOR,
         alert=Alerting.ONCE,
     )
-    DIVERGING = Entry(
-        "Diverging",
+    TRAINER_LIMITED = Entry(
+        "TrainerLimited",
         Severity.WARNING,
-        Text("Training is diverging.", "训练正在发散。"),
+        Text("The trainer cannot do all that the spec asks for.", "训练器无法完全按 spec 的要求训练。"),
         effect=Text(
-            "A script's last finite checkpoint is pinned in the store."
-            " watchdog.onDivergence decides whether training continues.",
-            "脚本最后一个数值正常的检查点会固定保留在存储中。是否继续训练由 watchdog.onDivergence 决定。",
+            "It continues without what the warning names, such as a precision, a fast kernel or snapshots.",
+            "训练继续，但缺少警告中指出的功能，例如某种精度、高性能算子或快照。",
         ),
-        remedy=Text("Lower the learning rate, or correct the data.", "请调低学习率或修正数据。"),
-        alert=Alerting.UNTIL_RESOLVED,
-    )
-    STEPS_SKIPPED = Entry(
-        "StepsSkipped",
-        Severity.WARNING,
-        Text(
-            "The trainer recently skipped an anomalous step or lowered the learning rate.",
-            "近期有异常训练步被跳过或学习率被降低。",
-        ),
-        effect=Text("Training continues.", "训练继续。"),
         remedy=Text(
-            "If this recurs, check the data or lower training.learningRate.peak.",
-            "如果反复出现，请检查数据或调低 training.learningRate.peak。",
+            "If that is not acceptable, change the job's settings, resources or image.",
+            "如不可接受，请修改任务的设置、资源或镜像。",
         ),
-        alert=Alerting.ON_REQUEST,
-    )
-    PRECISION_UNAVAILABLE = Entry(
-        "PrecisionUnavailable",
-        Severity.WARNING,
-        Text("The devices do not support the requested precision.", "设备不支持指定的训练精度。"),
-        effect=Text("Training continues in another precision.", "任务改用其他精度继续训练。"),
-        remedy=Text("Suspend the job if that is not acceptable.", "如不可接受，请暂停任务。"),
         alert=Alerting.ONCE,
     )
-    SNAPSHOT_MEMORY_LOW = Entry(
-        "SnapshotMemoryLow",
+    DATA_UNUSED = Entry(
+        "DataUnused",
         Severity.WARNING,
-        Text("Snapshots fit neither in memory nor on disk.", "内存和磁盘都不足以保存快照。"),
+        Text("The job does not learn a part of its training data.", "任务不会学习部分训练数据。"),
         effect=Text(
-            "The job pauses to write each checkpoint to the store.",
-            "任务会暂停训练以将检查点直接写入存储。",
+            "It trains without invalid records, undeclared columns and tokens beyond training.sequenceLength.",
+            "训练将忽略无效记录、未声明的列以及超出 training.sequenceLength 的 token。",
         ),
         remedy=Text(
-            "If the pauses are too long, raise a limit that the warning names.",
-            "如果暂停时间过长，请提高警告中指出的限制。",
+            "If you need that part, correct the data or the spec and start a new run.",
+            "如需使用这部分数据，请修正数据或 spec 后重新开始训练。",
         ),
-        alert=Alerting.ONCE,
-    )
-    RECORDS_TOO_LONG = Entry(
-        "RecordsTooLong",
-        Severity.WARNING,
-        Text(
-            "Some conversations have more tokens than training.sequenceLength.",
-            "部分对话的长度超过 training.sequenceLength。",
-        ),
-        effect=Text("They are truncated or skipped.", "这些对话将被截断或跳过。"),
-        remedy=Text(
-            "Raise training.sequenceLength, or shorten the conversations."
-            " After the first checkpoint, that needs a new job.",
-            "请调大 training.sequenceLength，或缩短对话。已有检查点后，需要新建任务。",
-        ),
-        alert=Alerting.ONCE,
-    )
-    RECORDS_SKIPPED = Entry(
-        "RecordsSkipped",
-        Severity.WARNING,
-        Text("Some records of the training data are invalid.", "训练数据中的部分记录无效。"),
-        effect=Text("The job trains without them.", "任务将跳过这些记录继续训练。"),
-        remedy=Text("If you need them, correct them and start a new run.", "如需使用这些记录，请修正后重新开始训练。"),
-        alert=Alerting.ONCE,
-    )
-    COLUMNS_UNUSED = Entry(
-        "ColumnsUnused",
-        Severity.WARNING,
-        Text("The job does not learn some columns of the training data.", "任务不会学习训练数据中的部分列。"),
-        remedy=Text(
-            "If you need them, declare them and start a new run.",
-            "如需使用这些列，请在 training.data.columns 中指定后重新开始训练。",
-        ),
-        alert=Alerting.ONCE,
-    )
-    WARMUP_TOO_LONG = Entry(
-        "WarmupTooLong",
-        Severity.WARNING,
-        Text("Training ends before the warmup does.", "训练在预热完成之前就会结束。"),
-        effect=Text("The learning rate never reaches its peak.", "学习率始终达不到峰值。"),
-        remedy=Text("Shorten the warmup, or train for longer.", "请缩短预热，或延长训练。"),
-        alert=Alerting.ONCE,
-    )
-    KERNEL_UNAVAILABLE = Entry(
-        "KernelUnavailable",
-        Severity.WARNING,
-        Text("A fast kernel cannot be used.", "无法使用某个高性能算子。"),
-        effect=Text("Training continues with a slower one.", "任务改用较慢的实现继续训练。"),
-        remedy=Text("Check the GPU driver and the image.", "请检查 GPU 驱动和镜像。"),
-        alert=Alerting.ONCE,
-    )
-    BEST_CHECKPOINT_MISSING = Entry(
-        "BestCheckpointMissing",
-        Severity.WARNING,
-        Text("The step with the lowest held-out loss has no checkpoint.", "验证损失最低的训练步没有检查点。"),
-        effect=Text("Another step is exported.", "任务改为导出其他训练步。"),
-        remedy=Text("Evaluate the exported model before you use it.", "使用导出的模型之前，请先进行评估。"),
         alert=Alerting.ONCE,
     )
     TRAINER_WARNING = Entry(
         "TrainerWarning",
         Severity.WARNING,
         Text(
-            "The trainer recently sent a warning, such as for a skipped snapshot.",
-            "训练器近期发出了警告，例如跳过了快照。",
+            "The trainer recently sent a warning, such as for a skipped step or snapshot.",
+            "训练器近期发出了警告，例如跳过了异常训练步或快照。",
         ),
         effect=Text("Training continues.", "训练继续。"),
-        remedy=Text("If this recurs, read the log.", "如果反复出现，请查看日志。"),
+        remedy=Text(
+            "If this recurs, read the log. For skipped steps, check the data or lower training.learningRate.peak.",
+            "如果反复出现，请查看日志。若训练步被跳过，请检查数据或调低 training.learningRate.peak。",
+        ),
         command=_ALL_LOGS,
         alert=Alerting.ON_REQUEST,
     )
     SPEC_IGNORED = Entry(
         "SpecIgnored",
         Severity.WARNING,
-        Text("Part of the spec or an annotation is not applied.", "部分 spec 或注解未生效。"),
+        Text("Part of the spec, a label or an annotation is not applied.", "部分 spec、标签或注解未生效。"),
         effect=Text("The job's state does not change.", "任务状态不变。"),
         remedy=Text("Correct or remove the setting.", "请修正或删除该配置。"),
-        command=_EDIT,
-        alert=Alerting.UNTIL_RESOLVED,
-    )
-    UNKNOWN_LABEL = Entry(
-        "UnknownLabel",
-        Severity.WARNING,
-        Text("A label of the job seems to be misspelled.", "任务的某个标签可能有拼写错误。"),
-        effect=Text("The job runs as if it were not set.", "任务运行时将忽略该标签。"),
-        remedy=Text("Correct or remove the label.", "请修正或删除该标签。"),
         command=_EDIT,
         alert=Alerting.UNTIL_RESOLVED,
     )
@@ -1290,21 +1160,6 @@ class Reason(enum.StrEnum):
         command=_EDIT,
         alert=Alerting.UNTIL_RESOLVED,
     )
-    UNKNOWN_RECEIVER = Entry(
-        "UnknownReceiver",
-        Severity.WARNING,
-        Text(
-            "spec.alerts names a receiver that this namespace cannot use.",
-            "spec.alerts 指定的接收方不存在，或不允许此命名空间使用。",
-        ),
-        effect=Text("That receiver gets no alerts.", "该接收方不会收到告警。"),
-        remedy=Text(
-            "Correct the name, or ask your administrator to allow this namespace in the chart's alerts.receivers.",
-            "请修正名称，或请管理员在 chart 的 alerts.receivers 中允许此命名空间。",
-        ),
-        command=_EDIT,
-        alert=Alerting.UNTIL_RESOLVED,
-    )
     WAIT_OVERDUE = Entry(
         "WaitOverdue",
         Severity.CRITICAL,
@@ -1333,17 +1188,6 @@ class Reason(enum.StrEnum):
             "请检查节点上是否有阻塞的挂载点或无响应的容器运行时，必要时重启节点。",
         ),
         command=_NODE,
-        alert=Alerting.UNTIL_RESOLVED,
-    )
-    OPERATOR_MISMATCH = Entry(
-        "OperatorMismatch",
-        Severity.WARNING,
-        Text("The pods connect to another installation of the operator.", "Pod 连接的是另一套 Operator。"),
-        effect=Text("Training continues, but failures cannot be detected.", "训练继续，但无法检测故障。"),
-        remedy=Text(
-            "Suspend and resume the job to move it to this installation.", "暂停并恢复任务即可由当前 Operator 接管。"
-        ),
-        command="kubectl deepseek stop {job} {n}",
         alert=Alerting.UNTIL_RESOLVED,
     )
 

@@ -61,7 +61,7 @@ MAX_INJECTIONS_PER_JOB = {
 """The injection limit per job in environments where repeated faults change the recovery policy."""
 MOSTLY_IDLE = (three_ranks, three_ranks_with_data_timeout, two_ranks_for_partitions)
 """Jobs in these environments are mostly idle, so two can run concurrently."""
-OUTAGE_WARNINGS = {*WARNINGS} - {Reason.STEPS_SKIPPED}
+OUTAGE_WARNINGS = {*WARNINGS} - {Reason.TRAINER_WARNING}
 """The warnings that an outage can cause. The tiny model also skips steps without any fault."""
 RECOVERY_SECONDS = 300
 

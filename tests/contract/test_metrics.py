@@ -52,7 +52,7 @@ def make_metrics() -> Metrics:
         failure_history=(FAILED.model_copy(update={"stages": Stages(detect=500, kill=1000)}),),
         restarts=RestartCounts(total=3, software=2, disruption=1, false_positive=1),
         rollbacks=1,
-        warnings=(warning("StepsSkipped"),),
+        warnings=(warning("TrainerWarning"),),
         slow_rank=SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True),
     )
     jobs = [replace(builders.job(), status=running), replace(builders.job(), name="other")]
@@ -128,7 +128,7 @@ def test_job_metrics_reflect_the_job_status() -> None:
         f"deepseekjob_job_skipped_steps{{{labels}}} 2.0",
         f'deepseekjob_job_recovery_seconds{{{labels},stage="kill"}} 1.0',
         f"deepseekjob_job_rollbacks_total{{{labels}}} 1.0",
-        f'deepseekjob_job_warning{{{labels},reason="StepsSkipped"}} 1.0',
+        f'deepseekjob_job_warning{{{labels},reason="TrainerWarning"}} 1.0',
         f'deepseekjob_job_restarts_total{{class="software",{labels}}} 2.0',
         f'deepseekjob_job_restarts_total{{class="disruption",{labels}}} 1.0',
         f"deepseekjob_job_false_positive_restarts_total{{{labels}}} 1.0",

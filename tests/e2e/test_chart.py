@@ -119,4 +119,4 @@ def test_moved_release_reports_operator_mismatch(apply: Apply, run_name: str, re
 
 
 def find_mismatch(status: dict[str, Any]) -> dict[str, Any]:
-    return next((item for item in status.get("warnings", ()) if item["reason"] == "OperatorMismatch"), {})
+    return next((item for item in status.get("warnings", ()) if "another installation" in item["cause"]), {})

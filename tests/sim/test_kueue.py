@@ -71,7 +71,7 @@ def test_preempted_job_saves_releases_and_resumes(crash: str | None) -> None:
     cluster.upload_seconds = (20, 20)
     preempt_job(cluster)
     wait_until(cluster, lambda: cluster.status.message == "Waiting in queue team: insufficient quota.")
-    assert Reason.PREEMPTED in cluster.reasons and not cluster.pods
+    assert Reason.REQUEUING in cluster.reasons and not cluster.pods
     cluster.has_quota = True
     assert_resumes_without_loss(cluster, admissions=2, restarts=0)
 

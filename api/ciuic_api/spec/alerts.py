@@ -44,7 +44,7 @@ class AlertRoute(Schema):
         ),
     ]
     """Name of a receiver in the chart's `alerts.receivers`. If it does not exist or is restricted to other
-    namespaces, it gets no alerts and the job has the warning `UnknownReceiver`."""
+    namespaces, it gets no alerts and the job has the warning `SpecIgnored`."""
     # This field is not named `on`, because kubectl parses that key as the boolean true (YAML 1.1).
     when: Annotated[tuple[AlertName, ...] | None, Field(min_length=1, max_length=len(ALERT_NAMES))] = None
     """The alerts to send to this receiver. Defaults to all, except for the warnings that healthy jobs also have. See

@@ -52,6 +52,8 @@ class Problem(Schema):
         return " ".join(filter(None, (self.cause, location, self.remedy if with_remedy else None)))
 
 
+SPEC_NOT_APPLIED = "SpecNotApplied"
+"""This finding of SpecIgnored means that a part of the spec cannot be applied. A failed job is then not retried."""
 RETRY_NOT_REQUESTED = "RetryNotRequested"
 """This finding of SpecIgnored means that the edit of a failed job is valid, and applies once the user asks for a
 retry."""

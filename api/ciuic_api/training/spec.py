@@ -580,7 +580,7 @@ class Training(Schema):
     precision: Precision = Precision.AUTO
     """The precision of the forward and backward passes. `Auto` selects bf16 on accelerators and fp32 on CPUs. `fp16`
     uses dynamic loss scaling. `fp8` uses FP8 in large linear layers and bf16 elsewhere, on NVIDIA Ada, Hopper or later;
-    other devices fall back to bf16 and raise the warning PrecisionUnavailable. Master weights and optimizer state are
+    other devices fall back to bf16 and raise the warning TrainerLimited. Master weights and optimizer state are
     always fp32."""
     linear_precision: LinearPrecision = LinearPrecision()
     learning_rate: LearningRate = LearningRate()

@@ -292,7 +292,7 @@ class RestoreWait(Message, frozen=True, kw_only=True):
 
 
 class WarningReason(enum.StrEnum):
-    """The warnings from ranks that have their own entry in `status.warnings`. All others appear as TrainerWarning."""
+    """The trainer's warnings, which become findings in `status.warnings`. Unknown ones appear as TrainerWarning."""
 
     STEP_SKIPPED = "StepSkipped"
     LEARNING_RATE_LOWERED = "LearningRateLowered"

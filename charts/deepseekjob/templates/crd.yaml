@@ -849,7 +849,7 @@ spec:
                     type: string
                     description: The precision of the forward and backward passes. `Auto` selects bf16 on accelerators and
                       fp32 on CPUs. `fp16` uses dynamic loss scaling. `fp8` uses FP8 in large linear layers and bf16 elsewhere,
-                      on NVIDIA Ada, Hopper or later; other devices fall back to bf16 and raise the warning PrecisionUnavailable.
+                      on NVIDIA Ada, Hopper or later; other devices fall back to bf16 and raise the warning TrainerLimited.
                       Master weights and optimizer state are always fp32.
                     default: Auto
                     enum:
@@ -2277,7 +2277,7 @@ spec:
                     receiver:
                       type: string
                       description: Name of a receiver in the chart's `alerts.receivers`. If it does not exist or is restricted
-                        to other namespaces, it gets no alerts and the job has the warning `UnknownReceiver`.
+                        to other namespaces, it gets no alerts and the job has the warning `SpecIgnored`.
                       maxLength: 512
                       x-kubernetes-validations:
                       - message: alerts[].receiver may contain only lowercase letters, digits and dashes; use a name from
@@ -2288,7 +2288,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reference/reasons.md.
                       minItems: 1
-                      maxItems: 59
+                      maxItems: 46
                       x-kubernetes-list-type: atomic
                       items:
                         type: string
@@ -2300,8 +2300,9 @@ spec:
                         - Failed
                         - Complete
                         - InvalidSpec
+                        - WorldSizeMismatch
+                        - Diverged
                         - NoProgress
-                        - StageSizeMismatch
                         - SlowRank
                         - AgentUnreachable
                         - NetworkPartition
@@ -2311,10 +2312,8 @@ spec:
                         - VolumeBlocked
                         - CheckpointStale
                         - NamespaceThrottled
-                        - ReplicationLagging
-                        - CheckpointNotDetected
+                        - SnapshotsFailing
                         - CheckpointUnused
-                        - AutomaticSavesStopped
                         - CheckpointAtRisk
                         - ResumeUnverified
                         - ResumeInexact
@@ -2326,32 +2325,20 @@ spec:
                         - CodeChanged
                         - RunNotContinued
                         - SettingsChanged
-                        - NothingToTrain
                         - ExitedWithoutTraining
                         - GracePeriodTooShort
                         - NodeFlagged
                         - SpareNotReady
                         - TransportDegraded
                         - PreflightWarning
-                        - Diverging
-                        - StepsSkipped
-                        - PrecisionUnavailable
-                        - SnapshotMemoryLow
-                        - RecordsTooLong
-                        - RecordsSkipped
-                        - ColumnsUnused
-                        - WarmupTooLong
-                        - KernelUnavailable
-                        - BestCheckpointMissing
+                        - TrainerLimited
+                        - DataUnused
                         - TrainerWarning
                         - SpecIgnored
-                        - UnknownLabel
                         - UnknownField
                         - Unmanaged
-                        - UnknownReceiver
                         - WaitOverdue
                         - PodStuck
-                        - OperatorMismatch
               podTemplate:
                 type: object
                 description: 'Customizes the training pods. The metadata and pod spec are merged into the pods that the operator
@@ -2774,7 +2761,7 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 53
+                maxItems: 40
                 x-kubernetes-list-type: atomic
                 items:
                   type: object

@@ -213,7 +213,7 @@ def _check_restartable(cluster: Cluster, job: JobSummary, *, needs_ranks: bool) 
     name = job.name
     if job.state == State.COMPLETE:
         raise ClientError(f"{name} has finished ({job.state}); there is nothing to restart")
-    if job.reason in (Reason.QUEUED, Reason.PREEMPTED, Reason.REQUEUING):
+    if job.reason in (Reason.QUEUED, Reason.REQUEUING):
         raise ClientError(f"{name} is waiting for its scheduler ({job.reason}); its ranks start when it is admitted")
     if job.reason == Reason.UPDATING:
         raise ClientError(f"{name} is being updated, which restarts its ranks")

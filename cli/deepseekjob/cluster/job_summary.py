@@ -22,7 +22,7 @@ from ciuic_api.names import (
 )
 from ciuic_api.reasons import Alerting, Reason, suggest_command
 from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State, flatten_fields
-from ciuic_api.status.problems import NO_OUTPUTS, RETRY_NOT_REQUESTED, JobWarning, Problem
+from ciuic_api.status.problems import NO_OUTPUTS, RETRY_NOT_REQUESTED, SPEC_NOT_APPLIED, JobWarning, Problem
 from deepseekjob.errors import ClientError
 
 Json = Mapping[str, Any]
@@ -217,8 +217,10 @@ def _is_retry_pending(job: Json, status: JobStatus) -> bool:
     request = get_annotations(job).get(ANNOTATION_RESTART, "")[:MAX_REQUEST_CHARACTERS]
     is_requested = request not in ("", status.handled_restart_request)
     for warning in status.warnings:
-        if warning.reason == Reason.SPEC_IGNORED:  # A request does not help if the spec is invalid.
-            return is_requested and RETRY_NOT_REQUESTED in warning.findings
+        if SPEC_NOT_APPLIED in warning.findings:  # A request does not help if the spec is invalid.
+            return False
+        if RETRY_NOT_REQUESTED in warning.findings:
+            return is_requested
     is_edited = status.revision is not None and generation > status.revision.generation
     return is_requested or is_edited
 
@@ -309,4 +311,4 @@ def _get_pod_phase(metadata: Json, status: Json, state: Json) -> str:
 
 
 def _concerns_result(reason: Reason) -> bool:
-    return reason.entry.alert is Alerting.ONCE or reason in (Reason.RESUME_INEXACT, Reason.DIVERGING)
+    return reason.entry.alert is Alerting.ONCE or reason in (Reason.RESUME_INEXACT, Reason.DIVERGED)

@@ -375,12 +375,11 @@ def _find_agent_faults(world: World, report: Report, pod: Pod, steps: int) -> li
 
 def _build_restore_fault(pod: Pod, failure: RestoreFailure) -> Fault:
     """Build the fault for a failed restore. A damaged local copy is no reason to give up the checkpoint."""
-    fault = Fault(reason=Reason.SNAPSHOT_CORRUPT, slot=pod.slot, node=pod.node, cause=failure.message)
+    fault = Fault(reason=Reason.RESTORE_FAILED, slot=pod.slot, node=pod.node, cause=failure.message)
     if failure.is_local_copy:
-        return fault
+        return replace(fault, remedy="If this happens again on the same node, check its memory.")
     return replace(
         fault,
-        reason=Reason.RESTORE_FAILED,
         cause=f"checkpoint {failure.checkpoint.step} could not be restored: {failure.message}",
         checkpoint=failure.checkpoint,
     )

@@ -175,7 +175,7 @@ def is_silent(world: World, pod: Pod) -> bool:
 
 def find_disconnected_pods(world: World) -> list[Pod]:
     """Return the running pods that have sent no heartbeat to the operator for a minute, regardless of the cause."""
-    # Pods that belong to another operator installation have their own warning.
+    # Pods that belong to another operator installation have their own message.
     unreachable = [pod for pod in world.unreported_pods.values() if pod.server_identity == world.server_identity]
     unreachable += [world.current_pods[slot] for slot in world.stale_agents]
     return [pod for pod in unreachable if disconnected_seconds(world, pod) >= UNREACHABLE_SECONDS]

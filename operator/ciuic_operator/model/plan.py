@@ -21,9 +21,7 @@ from ciuic_api.wire.preflight import BenchmarkRequest, ProbeTarget
 from .status import find_warning, get_lineage_tip, replace_warning, set_state, timestamp, update_status
 from .world import Pod, World
 
-TRANSIENT_REASONS = frozenset(
-    {Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.PREPARING_PODS, Reason.SELECTING_CHECKPOINT}
-)
+TRANSIENT_REASONS = frozenset({Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.PREPARING_PODS})
 """These reasons describe normal waits of a few seconds. They appear in the job status but do not produce events."""
 
 

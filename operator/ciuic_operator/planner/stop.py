@@ -213,7 +213,7 @@ POLICIES = {
     StopCause.REPLACEMENT: Policy(Reason.SAVING_CHECKPOINT, _get_replacement_timeouts, can_keep_pods=True),
     StopCause.SUSPENSION: Policy(Reason.SUSPENDING, _get_job_timeouts),
     StopCause.UPDATE: Policy(Reason.UPDATING, _get_job_timeouts),
-    StopCause.PREEMPTION: Policy(Reason.PREEMPTED, _get_imposed_timeouts),
+    StopCause.PREEMPTION: Policy(Reason.REQUEUING, _get_imposed_timeouts),
     StopCause.GROWTH: Policy(Reason.GROWING, _get_job_timeouts, can_keep_pods=True),
     StopCause.SHORTAGE: Policy(Reason.SAVING_CHECKPOINT, _get_job_timeouts, can_keep_pods=True),
     StopCause.RESTART: Policy(Reason.SAVING_CHECKPOINT, _get_job_timeouts),

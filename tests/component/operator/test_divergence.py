@@ -64,14 +64,14 @@ async def test_trainer_that_ends_with_nan_weights_fails_with_its_last_finite_che
     await run.apply("trainer", 70)
     status = await run.job.wait_for_status("the job fails", state="Failed")
     assert status["reason"] == "Diverged" and NAMED in status["message"]
-    assert NAMED in list_warnings(status)["Diverging"]
+    assert NAMED in list_warnings(status)["Diverged"]
     await eventually("the pin", lambda: 40 in run.list_steps("pins"))
 
 
 async def test_trainer_that_may_continue_shows_nan_and_keeps_its_last_finite_checkpoint(run: Run) -> None:
     await run.apply("trainer", 140, onDivergence="Warn")
     status = await run.job.wait_for_status("the job completes", state="Complete")
-    assert status["progress"]["loss"] == "nan" and NAMED in list_warnings(status)["Diverging"]
+    assert status["progress"]["loss"] == "nan" and NAMED in list_warnings(status)["Diverged"]
     await eventually("retention", lambda: 60 not in run.list_steps("manifests"))
     assert 40 in run.list_steps("pins") and 40 in run.list_steps("manifests")
 
@@ -87,4 +87,4 @@ async def test_plain_loop_rolls_back_once_and_continues_after_a_correction(run: 
     run.job.kubectl("annotate", "dsj", run.job.name, "ciuic.io/restarted-at=now")
     status = await run.job.wait_for_status("the job completes", state="Complete")
     assert (run.directory / "starts").read_text().split() == ["0", "40", "40"]
-    assert "Diverging" not in list_warnings(status)
+    assert "Diverged" not in list_warnings(status)

@@ -151,4 +151,4 @@ async def test_corrupt_snapshot_is_replaced_by_a_replica_or_an_older_one(
         status = await job.wait_for_status("training resumes", state="Running", attempt=3)
         assert "of attempt 2\n" not in agent.log
         history = [(entry["reason"], entry.get("countsTowardLimit", True)) for entry in status["failureHistory"]]
-        assert history == [("RankKilled", True), ("SnapshotCorrupt", True)]
+        assert history == [("RankKilled", True), ("RestoreFailed", True)]

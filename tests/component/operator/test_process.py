@@ -163,13 +163,13 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
         names = f"names missing, private, but namespace {job.namespace} may use only these receivers: hanging, oncall."
         await eventually(
             "the unknown receivers are reported",
-            lambda: [m for r, m in job.events() if names in m and r == "UnknownReceiver"],
+            lambda: [m for r, m in job.events() if names in m and r == "SpecIgnored"],
         )
 
         def recorded() -> list[tuple[str, int]]:
             """Return the distinct alerts about restarts. A slow response can cause an alert to be sent twice."""
             alerts = [alert for got in chat.requests[before:] for alert in got.body["alerts"]]
-            alerts = [alert for alert in alerts if alert["kind"] != "UnknownReceiver"]
+            alerts = [alert for alert in alerts if alert["kind"] != "SpecIgnored"]
             return list(dict.fromkeys((alert["kind"], alert["attempt"]) for alert in alerts))
 
         before = 0

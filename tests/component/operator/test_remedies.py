@@ -199,5 +199,5 @@ async def test_corrected_job_trains_and_loses_no_checkpoint(s3: S3Server, job: L
     apply(s3.bucket, "second.jsonl", steps=1)  # The old ranks save their first checkpoint after this edit.
     status = await job.wait_for_status("its pod exits", state="Complete", attempt=3, step=1, readyPods=0)
     assert status["checkpoints"]["runStart"] == 3 and "restored" not in status["checkpoints"]
-    assert {"RecordsSkipped", "RunNotContinued"} <= {warning["reason"] for warning in status["warnings"]}
+    assert {"DataUnused", "RunNotContinued"} <= {warning["reason"] for warning in status["warnings"]}
     assert list(s3.bucket_path.glob("runs/*/*/steps/*.a2*/*"))

@@ -236,7 +236,7 @@ async def test_preempted_training_is_bit_identical(team: Team, tmp_path: Path) -
     status = await wait_for_message(low, "insufficient unused quota")
     stopped_at = status["checkpoints"]["lastCommitted"]["step"]
     assert 0 < stopped_at < STEPS and not low.pods()
-    assert "Preempted" in dict(low.events())
+    assert "Requeuing" in dict(low.events())
 
     high.kubectl("patch", "dsj", "high", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
     await low.wait_for_status("it is admitted again", attempt=2)

@@ -155,7 +155,10 @@ def test_watch_prints_each_failure_and_restore_once(monkeypatch: pytest.MonkeyPa
         ({"generation": 2}, {"observedGeneration": 2}, False),
         (
             {"generation": 2},
-            {"observedGeneration": 2, "warnings": [{"reason": "SpecIgnored", "cause": "", "since": ""}]},
+            {
+                "observedGeneration": 2,
+                "warnings": [{"reason": "SpecIgnored", "cause": "", "since": "", "findings": ["SpecNotApplied"]}],
+            },
             True,
         ),
         ({"annotations": {"ciuic.io/restarted-at": "new"}}, {}, False),

@@ -168,9 +168,9 @@ def test_custom_script_without_progress_hides_steps() -> None:
 def test_warnings_are_shown() -> None:
     message = "The agents of tiny-0-0 are bound to another installation of the operator at other:9443"
     at = "2026-11-30T23:34:12Z"
-    warning = {"reason": "OperatorMismatch", "cause": message, "since": at}
+    warning = {"reason": "AgentUnreachable", "cause": message, "since": at}
     text = render(load_summary("running", warnings=[warning]))
-    assert "warning      OperatorMismatch, for 1 min" in text and f"cause        {message}" in text
+    assert "warning      AgentUnreachable, for 1 min" in text and f"cause        {message}" in text
     assert "next         kubectl deepseek stop tiny -n cli-rec" in text
 
 
@@ -345,7 +345,7 @@ def test_unusual_idle_time_replaces_the_remaining_time(
 
 
 def test_complete_job_shows_only_the_warnings_about_its_result() -> None:
-    reasons = ("Diverging", "NoProgress", "ResumeInexact")
+    reasons = ("Diverged", "NoProgress", "ResumeInexact")
     warnings = [{"reason": reason, "cause": "A cause.", "since": "2026-01-01T00:00:00Z"} for reason in reasons]
     text = render(load_summary("running", state="Complete", warnings=warnings))
-    assert [reason for reason in reasons if reason in text] == ["Diverging", "ResumeInexact"]
+    assert [reason for reason in reasons if reason in text] == ["Diverged", "ResumeInexact"]

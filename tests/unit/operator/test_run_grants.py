@@ -66,7 +66,7 @@ def test_job_that_may_not_take_the_run_over_holds_no_grant() -> None:
 def test_job_with_an_inherited_lineage_waits_for_its_claim() -> None:
     status = JobStatus.model_validate({"nextIncarnation": 2, "attempt": 2, "parent": 1, "lineage": [{"attempt": 1}]})
     owner = Owner(uid="deleted", cluster=CLUSTER, namespace="team", attempt=1)
-    assert planner.plan(scanned(job(status), owner=owner, claimed_attempt=0)).reason is Reason.SELECTING_CHECKPOINT
+    assert planner.plan(scanned(job(status), owner=owner, claimed_attempt=0)).reason is Reason.PREPARING_PODS
 
 
 @pytest.mark.parametrize("supported", [True, False])

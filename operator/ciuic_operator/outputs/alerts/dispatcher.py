@@ -68,7 +68,7 @@ class AlertDispatcher:
                 for name in {route.receiver for route in routes or () if route.accepts(alert.kind)}:
                     sender = self._senders.get(name)
                     if sender is None or not sender.receiver.allows(job.namespace):
-                        continue  # If the job names it, the warning UnknownReceiver reports this.
+                        continue  # If the job names it, the warning SpecIgnored reports this.
                     if not alert.quiet or sender.receiver.type is ReceiverType.ALERTMANAGER:
                         routed.append((sender, alert))
         except Exception:  # A bug in alerting must not block the job's recovery.

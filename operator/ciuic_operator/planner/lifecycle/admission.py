@@ -51,12 +51,11 @@ def handle_eviction(world: World) -> Plan | None:
     holders = list_quota_holders(world)
     if not holders:
         return None
-    reason, summary = eviction
     plan: Plan | None
     if world.job.deleting or world.job.status.state in TERMINAL:
-        plan = _delete_remaining_pods(world, holders, reason, summary)
+        plan = _delete_remaining_pods(world, holders, eviction)
     else:
-        plan = release_pods(world, StopCause.PREEMPTION, summary, reason)
+        plan = release_pods(world, StopCause.PREEMPTION, eviction)
     if plan is None:
         return None
     # The tenant chooses the grace period, and a sidecar can use all of it.
@@ -65,7 +64,7 @@ def handle_eviction(world: World) -> Plan | None:
     return replace(plan, actions=(*plan.actions, *shortened))
 
 
-def _delete_remaining_pods(world: World, holders: list[Pod], reason: Reason, summary: str) -> Plan:
+def _delete_remaining_pods(world: World, holders: list[Pod], summary: str) -> Plan:
     """Delete the pods that a cleanup policy or a finalizer keeps running. The job's result does not change."""
     may_wait = (
         not world.job.deleting and seconds_since(world.job.status.completion_time, world.now) < UPLOAD_LIMIT_SECONDS
@@ -74,23 +73,25 @@ def _delete_remaining_pods(world: World, holders: list[Pod], reason: Reason, sum
         return keep_state(world)
     actions: tuple[Action, ...] = delete_pods((pod for pod in holders if not pod.deleting), "the job is evicted")
     if actions:
-        actions += (EmitEvent(reason=reason, message=join_sentences(summary, "Deleting its remaining pods.")),)
+        actions += (
+            EmitEvent(reason=Reason.REQUEUING, message=join_sentences(summary, "Deleting its remaining pods.")),
+        )
     return keep_state(world, actions=actions, recheck_after=RECHECK_SECONDS)
 
 
-def _find_eviction(world: World) -> tuple[Reason, str] | None:
+def _find_eviction(world: World) -> str | None:
     """Return how a scheduler has withdrawn the job's admission. An unreadable API is no evidence of that."""
     job = world.job
     for scheduler, state in world.schedulers.items():
         group = state.group
         if group is None or group.deleting or group.finished:
             if scheduler in job.schedulers and scheduler.name in job.status.schedulers and not state.api_error:
-                return Reason.REQUEUING, f"The job has no {_describe_kind(scheduler)}."
+                return f"The job has no {_describe_kind(scheduler)}."
         elif group.eviction is not None and group.eviction.is_preemption:
-            return Reason.PREEMPTED, join_sentences(f"{scheduler.name} preempted the job: {group.eviction.message}")
+            return join_sentences(f"{scheduler.name} preempted the job: {group.eviction.message}")
         elif group.eviction is not None or not group.admitted:
             cause = (group.eviction and group.eviction.message) or group.message or "it is no longer admitted"
-            return Reason.REQUEUING, join_sentences(f"{scheduler.name} evicted the job: {cause}")
+            return join_sentences(f"{scheduler.name} evicted the job: {cause}")
     return None
 
 
@@ -105,7 +106,7 @@ def needs_admission(world: World) -> bool:
     return has_old_group or not all(is_admitted(world, scheduler) for scheduler in job.schedulers)
 
 
-def _find_stop_cause(world: World) -> tuple[Reason, str] | None:
+def _find_stop_cause(world: World) -> str | None:
     """Return why a job has to give up its pods. Neither an unreadable API nor an invalid edit stops a job."""
     if (eviction := _find_eviction(world)) is not None:
         return eviction
@@ -114,9 +115,9 @@ def _find_stop_cause(world: World) -> tuple[Reason, str] | None:
         kind = _describe_kind(scheduler)
         if group is None or group.deleting:
             if scheduler in world.job.schedulers and _can_requeue(world):
-                return Reason.REQUEUING, f"The job has no {kind}."
+                return f"The job has no {kind}."
         elif is_outdated(world, scheduler, group) and _can_requeue(world):
-            return Reason.REQUEUING, f"The job's resources or placement have changed, so its {kind} is replaced."
+            return f"The job's resources or placement have changed, so its {kind} is replaced."
     return None
 
 
@@ -127,8 +128,8 @@ def _can_requeue(world: World) -> bool:
 def wait_for_admission(world: World) -> Plan:
     """Delete the job's pods after a final checkpoint, then report what its admission is waiting for."""
     status = world.job.status
-    stop_reason, summary = _find_stop_cause(world) or (Reason.REQUEUING, "")
-    if (plan := release_pods(world, StopCause.PREEMPTION, summary, stop_reason)) is not None:
+    summary = _find_stop_cause(world) or ""
+    if (plan := release_pods(world, StopCause.PREEMPTION, summary)) is not None:
         return plan
     reason, message = _explain_wait(world)
     is_new = status.attempt == 0 and status.state is State.PENDING and not world.pods

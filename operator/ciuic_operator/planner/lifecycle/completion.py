@@ -324,7 +324,7 @@ def _mark_complete(world: World, message: str) -> Plan:
     elif finished is not None:
         message += f" {finished}"
         if not had_earlier_work:
-            status = set_warning(world, status, Reason.NOTHING_TO_TRAIN, Notice(finished))
+            status = set_warning(world, status, Reason.EXITED_WITHOUT_TRAINING, Notice(finished))
     if (saved := find_saved_checkpoint(world.job, status)) is not None:
         position = f"number {saved.step}" if status.counts_saves else f"at step {saved.step}"
         message += f" The last checkpoint is {position}."

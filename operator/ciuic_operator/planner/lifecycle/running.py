@@ -76,13 +76,13 @@ def _wait_for_first_step(world: World, status: JobStatus) -> Plan:
     reason = Reason.parse(status.reason)
     message = status.message
     if restore_wait := _describe_restore_wait(world):
-        reason = Reason.WAITING_FOR_CHECKPOINT
+        reason = Reason.WAITING_FOR_STORE
         message = restore_wait
-    elif reason in (Reason.NO_PROGRESS, Reason.WAITING_FOR_CHECKPOINT):
+    elif reason in (Reason.NO_PROGRESS, Reason.WAITING_FOR_STORE):
         # The wait has ended.
         reason = Reason.RESTORING
         message = f"Starting attempt {status.attempt}."
-    kind = WaitKind.INTERVENTION if reason is Reason.WAITING_FOR_CHECKPOINT else WaitKind.FIRST_STEP
+    kind = WaitKind.INTERVENTION if reason is Reason.WAITING_FOR_STORE else WaitKind.FIRST_STEP
     return make_wait_plan(world, kind, reason, message, status=status)
 
 

@@ -204,7 +204,7 @@ def _check_run_owner(world: World, run: RunState) -> Plan | None:
         return make_blocked_plan(world, Reason.RUN_OWNED, Notice(cause, remedy=remedy))
     if world.owner_alive is None:
         message = "Checking whether the job that owns this checkpoint run still exists."
-        return make_wait_plan(world, WaitKind.OPERATOR, Reason.SELECTING_CHECKPOINT, message, recheck_after=1.0)
+        return make_wait_plan(world, WaitKind.OPERATOR, Reason.PREPARING_PODS, message, recheck_after=1.0)
     checkpoint = world.job.spec.checkpoint
     run_name = checkpoint.run if checkpoint is not None else ""
     cause = f"The run {run_name} belongs to the existing job {owner.namespace}/{owner.name}."
@@ -379,7 +379,7 @@ def _wait_for_claimed_run(world: World, run: RunState | None) -> Plan | None:
         if refusal is not None:
             return refusal
     if run is None or run.scanned_attempt != status.attempt:
-        return _wait_for_store(world, Reason.SELECTING_CHECKPOINT, "Scanning the store for the latest checkpoints.")
+        return _wait_for_store(world, Reason.PREPARING_PODS, "Scanning the store for the latest checkpoints.")
     never_ran = all(link.attempt != status.parent for link in status.lineage)
     if never_ran and run.store is not StoreState.OK:
         message = join_sentences(f"Training cannot start until checkpoint storage is available: {run.message}")
@@ -387,7 +387,7 @@ def _wait_for_claimed_run(world: World, run: RunState | None) -> Plan | None:
     is_taking_over = run.owner is not None and run.owner.uid != world.job.uid
     if (never_ran or is_taking_over) and run.claimed_attempt != status.attempt:
         message = "Recording in the store that this job owns the checkpoint run."
-        return _wait_for_store(world, Reason.SELECTING_CHECKPOINT, message)
+        return _wait_for_store(world, Reason.PREPARING_PODS, message)
     return None
 
 

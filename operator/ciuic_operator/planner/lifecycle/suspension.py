@@ -86,13 +86,13 @@ def suspend_job(world: World) -> Plan:
     )
 
 
-def release_pods(world: World, cause: StopCause, summary: str, reason: Reason | None = None) -> Plan | None:
+def release_pods(world: World, cause: StopCause, summary: str) -> Plan | None:
     """Take the next step toward deleting all pods after a final checkpoint. Return None once the pods are gone.
 
-    `summary` is a sentence that begins each status message. `reason` replaces the usual one of the cause.
+    `summary` is a sentence that begins each status message.
     """
     status = world.job.status
-    reason = reason or POLICIES[cause].reason
+    reason = POLICIES[cause].reason
     pods = [pod for pod in world.pods if not world.is_gone(pod)]
     if not pods or (status.state is State.SUSPENDED and all(pod.deleting for pod in pods)):
         return None

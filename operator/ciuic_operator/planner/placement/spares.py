@@ -104,7 +104,7 @@ def reconcile_spares(world: World, plan: Plan) -> Plan:
         status = update_status(status, next_incarnation=first + missing)
         if replacements > configured:
             message = f"Starting {format_count(missing, 'replacement pod')} before attempt {status.attempt} ends."
-            actions.append(EmitEvent(reason=Reason.PREPARING_MOVE, message=message))
+            actions.append(EmitEvent(reason=Reason.CREATING_PODS, message=message))
     return replace(plan, status=status, actions=(*plan.actions, *actions))
 
 

@@ -126,7 +126,7 @@ def find_step_to_pin(world: World) -> int | None:
 def check_script(world: World, status: JobStatus) -> Detection:
     """Warn about a script's divergence. The warning stays across restarts until an attempt is seen to be healthy."""
     observed = observe_divergence(world)
-    warning = find_warning(status, Reason.DIVERGING)
+    warning = find_warning(status, Reason.DIVERGED)
     if not observed.cause:
         is_healthy = observed.finite_step is not None and len(world.attempt_reports) >= world.job.nodes
         return None if is_healthy else KEEP

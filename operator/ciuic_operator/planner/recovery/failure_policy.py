@@ -97,7 +97,8 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
 
     status = _judge_trial_move(world, status, fault)
     fault = _suggest_older_checkpoint(world, status, fault)
-    if fault.reason is Reason.RESTORE_FAILED:  # Even a job that fails now must not upload a damaged snapshot.
+    # Even a job that fails now must not upload a damaged snapshot.
+    if fault.reason is Reason.RESTORE_FAILED and fault.checkpoint is not None:
         status = load_fallback.pass_over(world, status, fault)
     if (ending := _end_early(world, status, fault) or enforce_restart_limit(world, status, fault)) is not None:
         return ending

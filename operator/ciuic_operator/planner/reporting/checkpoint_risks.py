@@ -98,9 +98,11 @@ def check_automatic_saves(world: World, status: JobStatus) -> Notice | None:
     limitation = status.saves.automatic.limitation
     before = world.job.status.saves.automatic if world.job.status.saves else None
     has_worked = before is not None and bool(before.cost_milliseconds or before.overhead_percent)
-    if limitation is None or not (has_worked or find_warning(status, Reason.AUTOMATIC_SAVES_STOPPED)):
+    findings = ("AutomaticSavesStopped",)
+    was_reported = any(warning.findings == findings for warning in status.warnings)
+    if limitation is None or not (has_worked or was_reported):
         return None
-    return Notice(limitation.cause, remedy=limitation.remedy)
+    return Notice(limitation.cause, remedy=limitation.remedy, findings=findings)
 
 
 def check_outputs(world: World, status: JobStatus) -> Detection:

@@ -27,8 +27,7 @@ CHECKPOINT_PROBLEMS = (
     Reason.CHECKPOINT_UNUSED,
     Reason.CHECKPOINT_AT_RISK,
     Reason.VOLUME_BLOCKED,
-    Reason.REPLICATION_LAGGING,
-    Reason.AUTOMATIC_SAVES_STOPPED,
+    Reason.SNAPSHOTS_FAILING,
 )
 RESUME_VERDICTS = {ResumeOutcome.VERIFIED: "True", ResumeOutcome.MISMATCH: "False", ResumeOutcome.FAILED: "False"}
 
@@ -54,9 +53,8 @@ def _observe_checkpoints(world: World, status: JobStatus) -> Observation:
     for reason in CHECKPOINT_PROBLEMS:
         if status.reason == reason or find_warning(status, reason):
             return Observation("False", reason)
-    for reason in (Reason.AGENT_UNREACHABLE, Reason.OPERATOR_MISMATCH):
-        if find_warning(status, reason):
-            return Observation("Unknown", reason)
+    if find_warning(status, Reason.AGENT_UNREACHABLE):
+        return Observation("Unknown", Reason.AGENT_UNREACHABLE)
     checkpoint = status.last_committed if world.job.has_store else status.last_checkpoint
     if checkpoint is None:
         return Observation("Unknown", "NoCheckpoint")

@@ -12,7 +12,7 @@ agents detect needs nothing here, because `_check_agent_warning` shows it.
 
 Some warnings have no detector here, because they belong to a decision: `progress` sets CheckpointStale, `hang` sets
 NoProgress, `waits` sets WaitOverdue, `startup` sets SettingsChanged and RunNotContinued, `completion` sets
-NothingToTrain, ExitedWithoutTraining and ResultsNotPublished, and `unmanaged` sets Unmanaged.
+ExitedWithoutTraining and ResultsNotPublished, and `unmanaged` sets Unmanaged.
 """
 
 from collections.abc import Callable, Iterator, Set
@@ -24,7 +24,7 @@ from ciuic_api.plurals import format_count
 from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.spec.validation import describe_unknown_label
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, KnownScript, State
-from ciuic_api.status.problems import MAX_FINDINGS
+from ciuic_api.status.problems import MAX_FINDINGS, SPEC_NOT_APPLIED
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import PodWarning, WarningReason
 from ciuic_operator.diagnosis.gpu_faults import describe_degraded_gpu, describe_failed_gpu, describe_unresponsive_driver
@@ -60,8 +60,14 @@ from .checkpoint_risks import (
 )
 from .transport import check_transport
 
-GUARD_WARNINGS = frozenset({WarningReason.STEP_SKIPPED, WarningReason.LEARNING_RATE_LOWERED})
-LASTING_WARNINGS = sorted({*WarningReason} - GUARD_WARNINGS - {WarningReason.DIVERGING})
+DATA_WARNINGS = (WarningReason.RECORDS_TOO_LONG, WarningReason.COLUMNS_UNUSED, WarningReason.RECORDS_SKIPPED)
+LIMIT_WARNINGS = (
+    WarningReason.BEST_CHECKPOINT_MISSING,
+    WarningReason.WARMUP_TOO_LONG,
+    WarningReason.PRECISION_UNAVAILABLE,
+    WarningReason.SNAPSHOT_MEMORY_LOW,
+    WarningReason.KERNEL_UNAVAILABLE,
+)
 MAX_REASON_CHARACTERS = 64
 REPLICATION_LAG_SECONDS = 60
 RECENT_STEPS = 128
@@ -116,7 +122,9 @@ def _list_diagnostics_events(before: JobStatus, after: JobStatus) -> Iterator[Em
 # Detectors
 
 
-def _check_replication(world: World, status: JobStatus) -> Notice | None:
+def _check_snapshots(world: World, status: JobStatus) -> Notice | None:
+    if stopped := check_automatic_saves(world, status):
+        return stopped
     slots = [
         slot for slot, report in world.reports.items() if report.replication_failing_seconds > REPLICATION_LAG_SECONDS
     ]
@@ -131,7 +139,18 @@ def _check_replication(world: World, status: JobStatus) -> Notice | None:
     return Notice(cause, min(slots), remedy=remedy)
 
 
-def _check_receivers(world: World, status: JobStatus) -> Notice | None:
+def _check_ignored_settings(world: World, status: JobStatus) -> Notice | None:
+    notices = list(filter(None, (_check_ignored_spec(world, status), _check_labels(world), _check_receivers(world))))
+    if not notices:
+        return None
+    return Notice(
+        join_sentences(*(notice.cause for notice in notices)),
+        remedy=join_sentences(*(notice.remedy or "" for notice in notices)) or None,
+        findings=tuple(finding for notice in notices for finding in notice.findings),
+    )
+
+
+def _check_receivers(world: World) -> Notice | None:
     """Report the receivers that the job cannot use, without revealing those of other namespaces."""
     unknown = sorted({route.receiver for route in world.job.spec.alerts or ()} - world.receivers)
     if not unknown:
@@ -139,7 +158,11 @@ def _check_receivers(world: World, status: JobStatus) -> Notice | None:
     allowed = "has no receivers"
     if world.receivers:
         allowed = f"may use only these receivers: {', '.join(sorted(world.receivers))}"
-    return Notice(f"spec.alerts names {', '.join(unknown)}, but namespace {world.job.namespace} {allowed}.")
+    return Notice(
+        f"spec.alerts names {', '.join(unknown)}, but namespace {world.job.namespace} {allowed}.",
+        remedy="Correct the name, or ask your administrator to allow this namespace in the chart's alerts.receivers.",
+        findings=("UnknownReceiver",),
+    )
 
 
 def _check_ignored_spec(world: World, status: JobStatus) -> Notice | None:
@@ -147,7 +170,7 @@ def _check_ignored_spec(world: World, status: JobStatus) -> Notice | None:
     job = world.job
     deferred = describe_deferred_update(world)
     if job.status.attempt == 0 or job.status.state in (*TERMINAL, State.SUSPENDED):
-        return Notice(deferred) if deferred else check_edit_of_failed_job(job)
+        return Notice(deferred, findings=(SPEC_NOT_APPLIED,)) if deferred else check_edit_of_failed_job(job)
     messages = [deferred] if deferred else [message for _, message in job.problems]
     messages += quota.list_unapplied_settings(world)
     remedy = None
@@ -173,7 +196,7 @@ def _check_ignored_spec(world: World, status: JobStatus) -> Notice | None:
             remedy = f"Upgrade it, or add {adapter.name} to hook.disabledAdapters and resume in the script."
     if not messages:
         return None
-    return Notice(join_sentences(*messages[:MAX_FINDINGS]), remedy=remedy)
+    return Notice(join_sentences(*messages[:MAX_FINDINGS]), remedy=remedy, findings=(SPEC_NOT_APPLIED,))
 
 
 def _check_unknown_fields(world: World, status: JobStatus) -> Notice | None:
@@ -183,10 +206,10 @@ def _check_unknown_fields(world: World, status: JobStatus) -> Notice | None:
     return Notice(f"This version of the operator does not know {fields}.")
 
 
-def _check_labels(world: World, status: JobStatus) -> Notice | None:
+def _check_labels(world: World) -> Notice | None:
     for key in world.job.labels:
         if message := describe_unknown_label(key):
-            return Notice(message)
+            return Notice(message, findings=("UnknownLabel",))
     return None
 
 
@@ -262,15 +285,11 @@ def _list_recent_warnings(world: World, reasons: Set[str]) -> list[PodWarning]:
     return [warning for warning in warnings if current_step - warning.step <= RECENT_STEPS]
 
 
-def _check_recent_warnings(world: World, reasons: Set[str]) -> Notice | None:
-    cause = join_sentences(*(warning.message for warning in _list_recent_warnings(world, reasons)))
-    return Notice(cause) if cause else None
-
-
 def _check_other_warnings(world: World, status: JobStatus) -> Detection:
     """Report all other reasons under one name, so that none is lost and a rank cannot raise a warning of the
     operator."""
-    recent = _list_recent_warnings(world, world.rank_warnings.keys() - set(WarningReason))[:MAX_FINDINGS]
+    others = world.rank_warnings.keys() - {*DATA_WARNINGS, *LIMIT_WARNINGS, WarningReason.DIVERGING}
+    recent = _list_recent_warnings(world, others)[:MAX_FINDINGS]
     if not recent:
         return KEEP if world.job.status.state in TERMINAL else None
     findings = tuple(warning.reason[:MAX_REASON_CHARACTERS] for warning in recent)
@@ -280,24 +299,24 @@ def _check_other_warnings(world: World, status: JobStatus) -> Detection:
     return Notice(join_sentences(*(warning.message for warning in recent)), findings=findings)
 
 
-def _check_skipped_steps(world: World, status: JobStatus) -> Notice | None:
-    return _check_recent_warnings(world, GUARD_WARNINGS)
-
-
 def _check_divergence(world: World, status: JobStatus) -> Detection:
     if world.job.spec.command is not None:
         return divergence.check_script(world, status)
-    return _check_recent_warnings(world, {WarningReason.DIVERGING})
+    recent = _list_recent_warnings(world, {WarningReason.DIVERGING})
+    return Notice(join_sentences(recent[0].message)) if recent else None
 
 
-def _check_lasting_warning(reason: WarningReason, world: World, status: JobStatus) -> Detection:
-    """Report a warning that the trainer sends once. It is kept until another attempt trains without it."""
-    if reason in world.rank_warnings:
-        return Notice(join_sentences(world.rank_warnings[reason].message))
+def _check_lasting_warnings(reasons: tuple[WarningReason, ...], world: World, status: JobStatus) -> Detection:
+    """Report warnings that the trainer sends once. They are kept until another attempt trains without them."""
+    sent = tuple(reason.value for reason in reasons if reason in world.rank_warnings)
+    is_known = status.state in (State.RUNNING, State.COMPLETE) and len(world.attempt_reports) == world.job.nodes
+    # A restarted trainer sends them again one by one, which must not repeat the alert.
+    if sent and (is_known or not any(set(sent) < set(warning.findings) for warning in status.warnings)):
+        cause = join_sentences(*(world.rank_warnings[reason].message for reason in sent))
+        return Notice(cause, findings=sent[:MAX_FINDINGS])
     before = world.job.status
     if before.success is not None or before.state in TERMINAL:
         return KEEP
-    is_known = status.state in (State.RUNNING, State.COMPLETE) and len(world.attempt_reports) == world.job.nodes
     return None if is_known else KEEP
 
 
@@ -364,7 +383,9 @@ def _check_straggler(world: World, status: JobStatus) -> Detection:
 
 
 def _check_heartbeats(world: World, status: JobStatus) -> Detection:
-    """Report agents that stop sending heartbeats during training."""
+    """Report agents that stop sending heartbeats during training, or that send them to another operator."""
+    if world.other_operator_pods:
+        return _describe_other_operator(world)
     if not status.ranks_started:
         return None
     # A restarted operator cannot tell whether an agent is unreachable until the full timeout has passed.
@@ -398,17 +419,15 @@ def _check_partition(world: World, status: JobStatus) -> Detection:
     return Notice(message, partition.isolated_slot)
 
 
-def _check_operator(world: World, status: JobStatus) -> Notice | None:
-    """Report the pods that this operator cannot monitor because they are bound to another installation."""
-    if not world.other_operator_pods:
-        return None
+def _describe_other_operator(world: World) -> Notice:
     addresses = ", ".join(sorted({pod.server_identity for pod in world.other_operator_pods}))
     names = ", ".join(pod.name for pod in world.other_operator_pods[:4])
     if len(world.other_operator_pods) > 4:
         names += ", ..."
     return Notice(
         f"The agents of {names} are bound to another installation of the operator at {addresses}."
-        " Training continues, but failures are not detected."
+        " Training continues, but failures are not detected.",
+        remedy="Suspend and resume the job to move it to this installation.",
     )
 
 
@@ -422,11 +441,8 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.INVALID_SPEC: check_spec,
     # An entry below replaces this default for its reason.
     **{reason: partial(_check_agent_warning, reason) for reason in WARNINGS if reason.entry.is_from_agent},
-    Reason.SPEC_IGNORED: _check_ignored_spec,
+    Reason.SPEC_IGNORED: _check_ignored_settings,
     Reason.UNKNOWN_FIELD: _check_unknown_fields,
-    Reason.UNKNOWN_LABEL: _check_labels,
-    Reason.UNKNOWN_RECEIVER: _check_receivers,
-    Reason.OPERATOR_MISMATCH: _check_operator,
     Reason.NAMESPACE_THROTTLED: _check_throttling,
     Reason.PREFLIGHT_WARNING: check_preflight,
     Reason.LOG_RULE_TRIGGERED: _check_log_rules,
@@ -436,21 +452,20 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.RESUME_MISMATCH: partial(check_resume, ResumeOutcome.MISMATCH),
     Reason.RESUME_FAILED: partial(check_resume, ResumeOutcome.FAILED),
     Reason.RESUME_ABANDONED: check_abandoned_resumes,
-    Reason.AUTOMATIC_SAVES_STOPPED: check_automatic_saves,
     Reason.CHECKPOINT_AT_RISK: check_findings,
     Reason.OUTPUTS_NOT_SAVED: check_outputs,
     Reason.CHECKPOINT_UNUSED: check_checkpoint_unused,
-    Reason.REPLICATION_LAGGING: _check_replication,
+    Reason.SNAPSHOTS_FAILING: _check_snapshots,
     Reason.GRACE_PERIOD_TOO_SHORT: check_grace_period,
     Reason.TRANSPORT_DEGRADED: check_transport,
     Reason.GPU_FAULT: _check_gpus,
     Reason.NODE_FLAGGED: check_node_signals,
     Reason.SPARE_NOT_READY: spares.check_spares,
-    Reason.DIVERGING: _check_divergence,
-    Reason.STEPS_SKIPPED: _check_skipped_steps,
-    **{Reason(reason): partial(_check_lasting_warning, reason) for reason in LASTING_WARNINGS},
+    Reason.DIVERGED: _check_divergence,
+    Reason.DATA_UNUSED: partial(_check_lasting_warnings, DATA_WARNINGS),
+    Reason.TRAINER_LIMITED: partial(_check_lasting_warnings, LIMIT_WARNINGS),
     Reason.TRAINER_WARNING: _check_other_warnings,
-    Reason.STAGE_SIZE_MISMATCH: _check_stage_size,
+    Reason.WORLD_SIZE_MISMATCH: _check_stage_size,
     Reason.CODE_CHANGED: _check_script,
     Reason.SLOW_RANK: _check_straggler,
     Reason.NETWORK_PARTITION: _check_partition,

@@ -309,7 +309,7 @@ def test_blocked_restore_is_not_reported_as_upload_failure() -> None:
 
     assert get_alerts(at(50.0)) == []
     (alert,) = get_alerts(at(70.0))
-    assert (get_kinds([alert]), alert.reason) == ([("Waiting", False)], "WaitingForCheckpoint")
+    assert (get_kinds([alert]), alert.reason) == ([("Waiting", False)], "WaitingForStore")
     assert str(alert.cause).startswith(
         "Training has not started yet: checkpoint 10 is waited for: buffers are being read (pod tiny-1-1, "
     )

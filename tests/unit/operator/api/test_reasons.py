@@ -43,8 +43,8 @@ def test_all_warnings_fit_in_the_status_and_each_can_alert() -> None:
 
 def test_warnings_of_healthy_jobs_alert_only_on_request() -> None:
     route = AlertRoute(receiver="oncall")
-    assert route.accepts(Reason.REPLICATION_LAGGING)
-    assert not route.accepts(Reason.STEPS_SKIPPED)
+    assert route.accepts(Reason.SNAPSHOTS_FAILING)
+    assert not route.accepts(Reason.TRAINER_WARNING)
 
 
 @pytest.mark.parametrize("node", ["node7", None])

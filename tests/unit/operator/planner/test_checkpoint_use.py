@@ -84,9 +84,9 @@ def test_automatic_saves_alert_only_if_they_stop_after_working() -> None:
 
     saving, _ = observe(status(), 5, "/output", working)
     stopped, alerts = observe(saving, 6, "/output", full)
-    assert alerts == ["AutomaticSavesStopped"]
-    assert find_warning(observe(stopped, 7, "/output", full)[0], "AutomaticSavesStopped")
-    assert not find_warning(observe(stopped, 7, "/output", working)[0], "AutomaticSavesStopped")
+    assert alerts == ["SnapshotsFailing"]
+    assert find_warning(observe(stopped, 7, "/output", full)[0], "SnapshotsFailing")
+    assert not find_warning(observe(stopped, 7, "/output", working)[0], "SnapshotsFailing")
 
 
 def test_local_restore_names_the_checkpoint_directory() -> None:

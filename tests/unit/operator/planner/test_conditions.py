@@ -43,7 +43,6 @@ def test_admission(current: World, expected: str) -> None:
         ({}, ("True", "Saved")),
         ({"last_committed": None, "last_checkpoint": committed(5)}, ("Unknown", "NoCheckpoint")),
         ({"warnings": (warning("AgentUnreachable"),)}, ("Unknown", "AgentUnreachable")),
-        ({"warnings": (warning("OperatorMismatch"),)}, ("Unknown", "OperatorMismatch")),
         ({"warnings": (warning("CheckpointStale"),)}, ("False", "CheckpointStale")),
         ({"reason": "CheckpointsLost"}, ("False", "CheckpointsLost")),
     ],

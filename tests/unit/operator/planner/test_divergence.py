@@ -38,7 +38,7 @@ def observe(second: Divergence | None, first: Divergence | None = None, **fields
 
 
 def get_warning(plan: Plan) -> str:
-    warning = find_warning(plan.status, Reason.DIVERGING)
+    warning = find_warning(plan.status, Reason.DIVERGED)
     return warning.cause if warning is not None else ""
 
 

@@ -196,7 +196,7 @@ def test_lost_disk_is_reported() -> None:
     assert "checkpoint.path" in get_warning_text(script.status, "ResumeUnverified")
 
 
-@pytest.mark.parametrize(("step", "warnings"), [(80, ["NothingToTrain"]), (81, [])])
+@pytest.mark.parametrize(("step", "warnings"), [(80, ["ExitedWithoutTraining"]), (81, [])])
 def test_finished_run_says_that_nothing_is_left(step: int, warnings: list[str]) -> None:
     script = Script(status=status(restored=SAVED))
     script.report(step, exit_code=0, first_step=80)

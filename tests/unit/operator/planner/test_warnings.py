@@ -46,11 +46,11 @@ def receiver_world(persisted: JobStatus, *named: str, known: tuple[str, ...] = (
 
 
 def receiver_warning(plan: Plan) -> str:
-    return get_warning_text(plan.status, "UnknownReceiver")
+    return get_warning_text(plan.status, "SpecIgnored")
 
 
 def events(plan: Plan) -> list[str]:
-    return [a.message for a in plan.actions if isinstance(a, EmitEvent) and a.reason is Reason.UNKNOWN_RECEIVER]
+    return [a.message for a in plan.actions if isinstance(a, EmitEvent) and a.reason is Reason.SPEC_IGNORED]
 
 
 @pytest.mark.parametrize("named", [(), ("oncall",)])
@@ -81,7 +81,9 @@ def test_pods_of_a_deleted_job_are_a_problem_only_after_a_deadline() -> None:
     base = world(job(), foreign_pods=("tiny-0-0",))
     waiting = planner.plan(base).status
     assert waiting.problem is None and not waiting.warnings
-    late = planner.plan(replace(base.with_status(waiting), now=NOW + timedelta(minutes=11))).status
+    late = planner.plan(
+        replace(base.with_status(waiting), now=NOW + timedelta(minutes=11), server_uptime_seconds=660)
+    ).status
     assert "deleted job" in get_warning_text(late, "WaitOverdue")
 
 
@@ -95,7 +97,7 @@ def test_lagging_replication_is_reported_until_it_recovers() -> None:
     for seconds, expected in ((30.0, False), (61.0, True), (0.0, False)):
         reports = {0: training_report(0), 1: training_report(1, replication_failing_seconds=seconds)}
         current = planner.plan(world(job(current), PODS, reports)).status
-        assert bool(get_warning_text(current, "ReplicationLagging")) == expected
+        assert bool(get_warning_text(current, "SnapshotsFailing")) == expected
 
 
 def test_resource_pressure_is_reported_once() -> None:
@@ -154,7 +156,7 @@ def test_operator_mismatch_is_reported_until_the_pods_are_replaced() -> None:
     (mismatch,) = first.status.warnings
     assert "tiny-0-0, tiny-1-1 are bound to another installation" in mismatch.cause
     assert "wss://there:8443/v1/agent." in mismatch.cause
-    assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.OPERATOR_MISMATCH]
+    assert [a.reason for a in first.actions if isinstance(a, EmitEvent)] == [Reason.AGENT_UNREACHABLE]
     assert planner.plan(base.with_status(first.status)).actions == ()
     here = world(job(first.status), PODS, {0: training_report(0), 1: training_report(1)})
     assert not planner.plan(here).status.warnings
@@ -206,14 +208,14 @@ def emitted(plan: Plan) -> list[tuple[Reason, str]]:
 def test_guard_warnings_last_128_steps(reason: str) -> None:
     warning = PodWarning(reason=reason, message="Step 17: the loss is nan.", step=17)
     first = plan_with_warnings(status(), warning, skipped=1)
-    assert get_cause(first, "StepsSkipped") == warning.message
-    assert emitted(first) == [(Reason.STEPS_SKIPPED, first.status.warnings[0].describe())]
+    assert get_cause(first, "TrainerWarning") == warning.message
+    assert emitted(first) == [(Reason.TRAINER_WARNING, first.status.warnings[0].describe())]
     assert first.status.skipped_steps == 1
     assert first.status.state is State.RUNNING and first.reason is Reason.TRAINING
     again = plan_with_warnings(first.status, warning, step=17 + 128, skipped=1)
-    assert get_cause(again, "StepsSkipped") == warning.message and emitted(again) == []
+    assert get_cause(again, "TrainerWarning") == warning.message and emitted(again) == []
     later = plan_with_warnings(again.status, warning, step=17 + 129, skipped=1)
-    assert get_cause(later, "StepsSkipped") is None and emitted(later) == []
+    assert get_cause(later, "TrainerWarning") is None and emitted(later) == []
     assert later.status.skipped_steps == 1, "the counter is not reset"
 
 
@@ -243,31 +245,51 @@ def test_repeated_trainer_warning_has_one_event_and_expires() -> None:
     assert not plan_with_warnings(first.status, repeated, step=200).status.warnings
 
 
-@pytest.mark.parametrize("reason", ["WarmupTooLong", "RecordsTooLong", "ColumnsUnused", "BestCheckpointMissing"])
-def test_warning_about_the_result_stays_on_a_complete_job(reason: str) -> None:
-    complete = plan_with_warnings(status(state=State.COMPLETE), PodWarning(reason=reason, message="Look.")).status
-    assert get_cause(plan_with_warnings(complete), reason) == "Look."
-    assert get_cause(planner.plan(world(job(complete), (), {})), reason) == "Look."
+@pytest.mark.parametrize(("sent", "shown"), [("ColumnsUnused", "DataUnused"), ("WarmupTooLong", "TrainerLimited")])
+def test_warning_about_the_result_stays_on_a_complete_job(sent: str, shown: str) -> None:
+    complete = plan_with_warnings(status(state=State.COMPLETE), PodWarning(reason=sent, message="Look.")).status
+    assert get_cause(plan_with_warnings(complete), shown) == "Look."
+    assert get_cause(planner.plan(world(job(complete), (), {})), shown) == "Look."
+
+
+def test_no_warning_of_the_trainer_hides_another() -> None:
+    sent = [PodWarning(reason=reason, message=f"{reason}.", step=17) for reason in WarningReason]
+    shown = " ".join(warning.cause for warning in plan_with_warnings(status(), *sent).status.warnings)
+    assert all(warning.message in shown for warning in sent)
+
+
+def test_restart_does_not_repeat_the_warnings_of_the_trainer() -> None:
+    sent = [PodWarning(reason=reason, message=reason) for reason in ("WarmupTooLong", "KernelUnavailable")]
+    warnings = plan_with_warnings(status(), *sent).status.warnings
+    starting = job(status(State.STARTING, attempt=2, warnings=warnings))
+    reports = {0: training_report(0, 2, warnings=(sent[0],)), 1: quiesced_report(1, 2)}
+    assert planner.plan(world(starting, PODS, reports)).status.warnings == warnings
+
+
+def test_each_ignored_setting_is_shown_and_is_a_finding() -> None:
+    base = receiver_world(status(), "oncal")
+    (shown,) = planner.plan(replace(base, job=replace(base.job, labels={"ciuic.io/watch-dog": "true"}))).status.warnings
+    assert "watch-dog" in shown.cause and "oncal," in shown.cause and len(shown.findings) == 2
 
 
 def test_precision_warning_lasts_until_an_attempt_trains_without_it() -> None:
     warning = PodWarning(reason="PrecisionUnavailable", message="The CPU does not support fp8.")
     first = plan_with_warnings(status(), warning)
-    assert get_cause(first, "PrecisionUnavailable") == warning.message
-    assert get_cause(first, "StepsSkipped") is None
-    assert emitted(first) == [(Reason.PRECISION_UNAVAILABLE, first.status.warnings[0].describe())]
+    assert get_cause(first, "TrainerLimited") == warning.message
+    assert get_cause(first, "TrainerWarning") is None
+    assert emitted(first) == [(Reason.TRAINER_LIMITED, first.status.warnings[0].describe())]
     much_later = plan_with_warnings(first.status, warning, step=100_000)
-    assert get_cause(much_later, "PrecisionUnavailable") == warning.message and emitted(much_later) == []
+    assert get_cause(much_later, "TrainerLimited") == warning.message and emitted(much_later) == []
     warnings = much_later.status.warnings
     starts = planner.plan(
         world(job(restarting(warnings=warnings)), PODS, {0: quiesced_report(0, 2), 1: quiesced_report(1, 2)})
     )
-    assert get_cause(starts, "PrecisionUnavailable") == warning.message, "clearing it would repeat the event"
+    assert get_cause(starts, "TrainerLimited") == warning.message, "clearing it would repeat the event"
     trains_now = world(
         job(status(attempt=2, warnings=warnings)), PODS, {0: training_report(0, 2), 1: training_report(1, 2)}
     )
     supported = planner.plan(trains_now)
-    assert get_cause(supported, "PrecisionUnavailable") is None
+    assert get_cause(supported, "TrainerLimited") is None
 
 
 def test_long_warning_is_truncated_and_reported_once() -> None:
@@ -367,7 +389,7 @@ def test_changed_entry_script_is_reported_until_the_spec_is_edited() -> None:
 @pytest.mark.parametrize("key", ["ciuic.io/watch-dog", "ciuic.com/watchdog", "cuiic.io/watchdog", "ciuic.io/restarts"])
 def test_misspelled_label_is_reported_until_it_is_corrected(key: str) -> None:
     plan = planner.plan(world(replace(job(JobStatus()), labels={key: "true"}), (), {}))
-    text = get_warning_text(plan.status, "UnknownLabel")
+    text = get_warning_text(plan.status, "SpecIgnored")
     assert key in text and "ciuic.io/watchdog" in text
     labels = dict.fromkeys(("ciuic.io/watchdog", "acme.io/watchdog", "ciuic.com/team"), "true")
     assert not planner.plan(world(replace(job(plan.status), labels=labels), (), {})).status.warnings

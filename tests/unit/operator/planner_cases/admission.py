@@ -100,7 +100,7 @@ CASES: tuple[Case, ...] = (
             queued(replace(REPLACING, pods=(pod(1, deleting=True, deletion_grace_seconds=10**8),))),
             eviction=Eviction(message="", is_preemption=True),
         ),
-        Reason.PREEMPTED,
+        Reason.REQUEUING,
         lambda plan: [action.grace_seconds for action in plan.actions if isinstance(action, DeletePod)] == [3600],
     ),
     Case(

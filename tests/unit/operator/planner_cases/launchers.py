@@ -136,7 +136,7 @@ CASES: tuple[Case, ...] = (
             Reason.TRAINING,
             all_of(
                 message_contains(text),
-                lambda plan: [warning.reason for warning in plan.status.warnings] == [Reason.STAGE_SIZE_MISMATCH],
+                lambda plan: [warning.reason for warning in plan.status.warnings] == [Reason.WORLD_SIZE_MISMATCH],
             ),
         )
         for name, single, text in (
@@ -151,7 +151,7 @@ CASES: tuple[Case, ...] = (
         "a later stage of another size completes with a warning",
         finished_world(PER_NODE, torchrun(2, other_world_size=1, needs_rank=True)),
         Reason.COMPLETED,
-        lambda plan: [warning.reason for warning in plan.status.warnings] == [Reason.STAGE_SIZE_MISMATCH],
+        lambda plan: [warning.reason for warning in plan.status.warnings] == [Reason.WORLD_SIZE_MISMATCH],
     ),
     Case(
         "a command without workers completes and says so",

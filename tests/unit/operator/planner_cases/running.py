@@ -436,7 +436,7 @@ CASES: tuple[Case, ...] = (
                 1: report(1, 2, AgentState.RUNNING),
             },
         ),
-        Reason.SNAPSHOT_CORRUPT,
+        Reason.RESTORE_FAILED,
         all_of(
             attempt(3, False, State.RESTARTING),
             lambda p: not p.status.quarantined,

@@ -284,7 +284,7 @@ CASES: tuple[Case, ...] = (
                 1: quiesced_report(1, 0),
             },
         ),
-        Reason.SELECTING_CHECKPOINT,
+        Reason.PREPARING_PODS,
         lambda p: p.status.attempt == 0,
     ),
     Case(
@@ -484,7 +484,7 @@ CASES: tuple[Case, ...] = (
             PODS,
             {0: quiesced_report(0, 1, run=run_state(1, claimed_attempt=0)), 1: quiesced_report(1, 1)},
         ),
-        Reason.SELECTING_CHECKPOINT,
+        Reason.PREPARING_PODS,
         runs(),
     ),
     Case(
@@ -494,7 +494,7 @@ CASES: tuple[Case, ...] = (
             PODS,
             {0: quiesced_report(0, 1, run=run_state(1, scanned_attempt=0)), 1: quiesced_report(1, 1)},
         ),
-        Reason.SELECTING_CHECKPOINT,
+        Reason.PREPARING_PODS,
         runs(),
     ),
     Case(
