@@ -16,7 +16,7 @@ from pathlib import Path
 
 import psutil
 
-from ciuic.ipc import launchers, processes
+from ciuic.ipc import fork_points, launchers, processes
 from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.processes import Evidence, ProcessRecord, ProcessRole, Worker
 from ciuic.system import procfs
@@ -52,8 +52,8 @@ class _Scan:
     """The state of a launch, as observed from the pod's processes."""
 
     launcher: str = ""
-    has_loaded_torch: bool = False
-    """Whether a process of the command has loaded PyTorch without the startup hook."""
+    unhooked_pid: int | None = None
+    """A process of the command that has loaded PyTorch without the startup hook."""
     workers: dict[int, ProcessRecord] = field(default_factory=dict)
 
 
@@ -70,8 +70,14 @@ class WorkerDiscovery:
         self._scanned: dict[int, ProcessRecord] = {}
         self._launcher = ""
         self._world_size = 0
-        self.is_hook_missing = False
-        """Whether a worker has loaded PyTorch although none has registered."""
+        self._unhooked_pid: int | None = None
+
+    @property
+    def is_hook_missing(self) -> bool:
+        """Whether a process runs PyTorch without the hook now, and no worker has registered."""
+        if self._unhooked_pid is None or (self._launcher and not self._per_node):  # A launcher does not register.
+            return False
+        return procfs.is_running(self._unhooked_pid) and not processes.read_workers(self.attempt_dir)
 
     def find_workers(self, now: float) -> dict[int, ProcessRecord]:
         """Return the latest worker of each local rank. It may have exited."""
@@ -81,10 +87,8 @@ class WorkerDiscovery:
             self._scanner.start(self._scan_processes)
         if (scan := self._scanner.take_result()) is not None:
             self._launcher = self._launcher or scan.launcher
-            self.is_hook_missing = self.is_hook_missing or scan.has_loaded_torch
+            self._unhooked_pid = scan.unhooked_pid
             self._scanned |= scan.workers
-        if registered or (self._launcher and not self._per_node):  # A launcher does not register as a worker.
-            self.is_hook_missing = False
         return self._scanned | registered
 
     def describe_launch(self, now: float, has_succeeded: bool) -> Launch | None:
@@ -120,8 +124,11 @@ class WorkerDiscovery:
 
     def _scan_processes(self) -> _Scan:
         """Inspect the pod's processes. This can block, so it runs in a thread and changes no attribute."""
-        scan = _Scan(self._launcher, self.is_hook_missing)
-        for pid in procfs.list_descendants(os.getpid()):
+        scan = _Scan(self._launcher)
+        pids = procfs.list_descendants(os.getpid())
+        # Only the hook makes fork parents. They and their launcher have their records in an earlier attempt.
+        is_warm = any(procfs.read_file(pid, "comm").strip() == fork_points.PROCESS_NAME.encode() for pid in pids)
+        for pid in pids:
             with suppress(psutil.Error, KeyError, ValueError):
                 process = psutil.Process(pid)
                 environ = _read_rank_environ(process)
@@ -129,8 +136,8 @@ class WorkerDiscovery:
                     continue
                 if not scan.launcher and (name := find_launcher(process.cmdline())) and not _has_python_ancestor(pid):
                     scan.launcher = name
-                if not scan.has_loaded_torch and launchers.TOPOLOGY in environ and not self._has_hook(pid):
-                    scan.has_loaded_torch = b"libtorch_python" in procfs.read_file(pid, "maps")
+                if not (is_warm or scan.unhooked_pid) and launchers.TOPOLOGY in environ and self._lacks_hook(pid):
+                    scan.unhooked_pid = pid
                 if self._per_node and (record := self._describe_worker(process, environ)):
                     scan.workers[record.worker.local_rank] = record
         return scan
@@ -146,9 +153,10 @@ class WorkerDiscovery:
             process.pid, worker=Worker(Evidence.STARTED, local_rank, rank, size), is_tolerated=is_tolerated
         )
 
-    def _has_hook(self, pid: int) -> bool:
+    def _lacks_hook(self, pid: int) -> bool:
         lineage = (pid, *procfs.list_ancestors(pid))
-        return any(processes.read_record(self.attempt_dir, other).program.role for other in lineage)
+        has_hook = any(processes.read_record(self.attempt_dir, other).program.role for other in lineage)
+        return not has_hook and b"libtorch_python" in procfs.read_file(pid, "maps")
 
 
 def _read_rank_environ(process: psutil.Process) -> dict[str, str]:
