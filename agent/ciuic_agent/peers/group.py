@@ -50,6 +50,8 @@ class PodGroup:
         self._connections: dict[int, tuple[Listener, HTTPSConnection]] = {}
         self._rounds: dict[str, dict[int, bytes]] = {}
         self.has_failed = False
+        self.unreachable: set[int] = set()
+        """The slots whose last call has failed. A pod that is still starting answers, although without a result."""
         self._changed = threading.Condition()
 
     def apply_directive(self, directive: Directive) -> None:
@@ -63,6 +65,7 @@ class PodGroup:
             self._functions = {}
             self._rounds = {}
             self.has_failed = False
+            self.unreachable = set()
             self._attempt = attempt
             self._slot = slot
             self.register(GATHER, self._contribute, _Contribution)
@@ -97,7 +100,9 @@ class PodGroup:
             connection = connection or transfer.connect(listener)
             answer = transfer.post(connection, self.token, f"{attempt}/{name}", body, timeout_seconds)
         except StoreUnreachableError:
+            self.unreachable.add(slot)
             return None
+        self.unreachable.discard(slot)
         if name == GATHER:
             connection.close()
         else:

@@ -40,7 +40,7 @@ RETRY_SECONDS = 1.0
 PEER_WAIT_SECONDS = 3.0
 """After a kill, a pod waits this long for the others once the operator knows that one has dropped out."""
 SILENCE_SECONDS = 30.0
-"""After this time without an answer, a pod warns, and no longer waits for the others."""
+"""After this time without an answer, a pod no longer waits for the others. Pod 0 warns if its calls fail."""
 HOLD_SECONDS = 3600.0
 UPDATE_SECONDS = 20.0
 MAX_NAMED_FILES = 3
@@ -106,6 +106,7 @@ class Attempt:
         self._config = config
         self.preparation = preparation
         self._disk = disk
+        self._group = group
         self._on_work = on_work
         self._expects_peers = expects_peers
         self.watcher = watcher = Watcher(config, directive, disk, preparation.staging, plan)
@@ -451,7 +452,10 @@ class Attempt:
         config = self._config
         watcher = self.watcher
         findings = list(self.preparation.findings)
-        if watcher.ending is None and not watcher.orders.is_final and self._measure_silence() > SILENCE_SECONDS:
+        # Silence alone proves nothing, because another pod may take any time to restore its files.
+        has_failed_call = self._coordinator is not None and bool(self._group.unreachable)
+        is_collecting = watcher.ending is None and not watcher.orders.is_final
+        if is_collecting and has_failed_call and self._measure_silence() > SILENCE_SECONDS:
             findings.append(UNREACHABLE_PODS)
         elif self._coordinator is not None and self._coordinator.failures >= MAX_MISSED_SAVES:
             findings.append(MISSED_SAVES)

@@ -10,12 +10,16 @@ from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from ciuic.ipc.checkpoint_directory import BatchDigest, Observations, Scope, TrainingStage
 from ciuic_agent.checkpoints.source import Ending
+from ciuic_agent.peers import transfer
+from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves import attempt, disk
+from ciuic_agent.saves.attempt import UNREACHABLE_PODS
 from ciuic_agent.saves.coordinator import Assignment
 from ciuic_agent.saves.plan import build_plan, open_stored
 from ciuic_agent.saves.processes import ProcessObserver
@@ -23,6 +27,7 @@ from ciuic_agent.saves.rules import Offer, View, divide_files
 from ciuic_agent.saves.tracker import Access
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RetentionPolicy
+from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
@@ -63,6 +68,20 @@ def write_old_file(path: Path, text: str) -> None:
 
 def refuse(*_: object) -> None:
     raise OSError(errno.ENOSYS, "Function not implemented")
+
+
+def test_silent_pod_is_reported_only_while_calls_to_it_fail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    attempt = job.pods[0].saves.attempt
+    assert attempt is not None
+    attempt._answered_at = float("-inf")
+    group = attempt._group = PodGroup()
+    group.listeners = {1: Mock()}
+    monkeypatch.setattr(transfer, "connect", Mock())
+    monkeypatch.setattr(transfer, "post", Mock(side_effect=[b"null", StoreUnreachableError("refused"), b"null"]))
+    for is_reported in (False, True, False):
+        assert group.call(1, 1, "look", None, bool) is None
+        assert (UNREACHABLE_PODS.cause in list_findings(job)) == is_reported
 
 
 # --- The mirror ---
