@@ -141,6 +141,7 @@ class ActivityTracker:
     list_pids: Callable[[int], Sequence[int]] = _list_process_tree
     """Returns the processes that do the work of the rank with this PID."""
     _counters: Activity = field(default_factory=Activity)
+    _has_run_model: bool = False
     _active_at: float = float("-inf")
     _sample: ProcessSample | None = None
     _sampled_at: float = 0.0
@@ -154,6 +155,7 @@ class ActivityTracker:
         """Return the state of a running rank with its idle times measured from its last activity."""
         if counters != self._counters:
             self._counters = counters
+            self._has_run_model |= counters.forward_passes > 1  # Importing PyTorch sets the counter to 1.
             self._active_at = now
         if max(state.stalled_seconds, state.no_output_seconds) < SAMPLE_INTERVAL_SECONDS:
             self._sample = None  # Scanning /proc is unnecessary while the rank makes progress.
@@ -170,6 +172,7 @@ class ActivityTracker:
             stalled_seconds=stalled_seconds,
             no_output_seconds=min(state.no_output_seconds, idle_seconds),
             instrumented=counters != Activity(),
+            has_run_model=self._has_run_model,
             stopped=self._sample is not None and self._sample.stopped,
             printing=now - last_output_at < min(RECENT_OUTPUT_SECONDS, stalled_seconds - TRAILING_OUTPUT_SECONDS),
         )

@@ -152,7 +152,9 @@ class ClusterProgress(ProgressReader):
 
     def read_activity(self) -> Activity:
         counters = [reader.read_activity() for reader in self.readers.values()]
-        return Activity(sum(item.collectives for item in counters), sum(item.forward_passes for item in counters))
+        # Each process counts its import of PyTorch as a forward pass. The sum has only one of those.
+        passes = [item.forward_passes - 1 for item in counters if item.forward_passes]
+        return Activity(sum(item.collectives for item in counters), sum(passes) + bool(passes))
 
     def read_phase_durations(self) -> Mapping[Phase, tuple[int, tuple[float, ...]]]:
         """Return the durations of real steps only.

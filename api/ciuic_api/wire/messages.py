@@ -120,6 +120,8 @@ class RankState(Message, frozen=True, kw_only=True):
     """Whether `step` counts from the start of the process instead of the start of the run."""
     instrumented: bool = False
     """Whether the startup hook observes the rank's collectives and forward passes."""
+    has_run_model: bool = False
+    """Whether the hook has seen a forward pass of the rank in this attempt."""
     stopped: bool = False
     """Whether a process of a custom script is stopped by a signal."""
     printing: bool = False

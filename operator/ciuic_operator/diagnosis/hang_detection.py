@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from ciuic.protocol.phases import Phase
+from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import AgentState, RankState, Stack
 from ciuic_operator.model.phase_timeouts import (
     MIN_SCRIPT_TIMEOUT_SECONDS,
@@ -39,7 +40,8 @@ Any other stall in a script's training loop gets a warning then, once its step t
 long.
 """
 MAX_GROUP_TIMEOUT_SECONDS = 7200.0
-"""A script's own timeout delays a restart up to this duration, because copied configurations often allow years."""
+"""A script's own timeout delays a restart up to this duration. Defaults and copied configurations often allow years,
+which is meant for the preprocessing. A longer timeout therefore counts only until that has ended."""
 UNATTRIBUTED_TIMEOUT_FACTOR = 3.0
 """A stall with no identified cause is treated as a hang after this multiple of the phase timeout."""
 MAX_IDLE_CPU_SHARE = 0.1
@@ -212,7 +214,18 @@ def _find_script_timeout(world: World, suspect: Suspect | None) -> float:
         may_be_blocking = suspect is None or suspect.rank in (None, rank.rank)
         if may_be_blocking and find_configured_timeout(world, rank) is not None:
             return 0.0
-    return min(max((rank.group_timeout_seconds for rank in running), default=0.0), MAX_GROUP_TIMEOUT_SECONDS)
+    timeouts = [rank.group_timeout_seconds for rank in running]
+    if not _may_be_preprocessing(world):
+        timeouts = [seconds for seconds in timeouts if seconds <= MAX_GROUP_TIMEOUT_SECONDS]
+    return min(max(timeouts, default=0.0), MAX_GROUP_TIMEOUT_SECONDS)
+
+
+def _may_be_preprocessing(world: World) -> bool:
+    """Return whether the attempt has yet to run its model. After a hang, the same hang is the likelier cause."""
+    failure = world.job.status.last_failure
+    if failure is not None and (failure.reason, failure.attempt) == (Reason.HANG, world.job.status.parent):
+        return False
+    return not world.has_attempt_stepped and not any(rank.has_run_model for rank in world.ranks)
 
 
 def _weigh_evidence(world: World, stall: Stall, stacks: Sequence[Stack]) -> StallAssessment:

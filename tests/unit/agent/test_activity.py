@@ -110,3 +110,9 @@ def test_stopping_ranks_are_writing_only_if_they_do_not_train(work: str, is_writ
             results.append(meter.poll([now if work == "write and train" else 0], now))
     assert results[-1] is is_writing
     assert not [meter.poll([0], now) for now in range(60, 120, 5)][-1]
+
+
+def test_forward_pass_is_told_from_the_import_and_outlives_its_process() -> None:
+    tracker = ActivityTracker()
+    states = [tracker.update(RankState(rank=0), 1, Activity(5, passes), 0, 0) for passes in (1, 2, 1)]
+    assert [state.has_run_model for state in states] == [False, True, True]

@@ -27,6 +27,7 @@ STEPPING: Fields = {"phase": Phase.STEP, "step": 17, "instrumented": True}
 SAVING: Fields = STEPPING | {"phase": Phase.CHECKPOINT}
 PRINTING: Fields = STEPPING | {"printing": True}
 PATIENT: Fields = STEPPING | {"group_timeout_seconds": 3600}
+YEARS: Fields = {"group_timeout_seconds": 1.8e8}
 EXITED: Fields = {"exit_code": 0}
 WAITING: Fields = {
     "frames": ("torch/distributed/distributed_c10d.py:9 barrier",),
@@ -75,7 +76,11 @@ STALLS: dict[str, tuple[tuple[Fields, ...], tuple[Fields, ...], Fields, int, int
     "sleeping suspect": ((STEPPING, STEPPING), (WAITING, ASLEEP), {}, 90, 600),
     "computing suspect": ((STEPPING, STEPPING), (WAITING, ASLEEP | {"cpu_share": 1.0}), {}, 90, 600),
     "raised timeout": ((PATIENT, STEPPING), (WAITING, ASLEEP), {}, 90, 3600),
-    "raised to years": ((STEPPING | {"group_timeout_seconds": 1.8e8},) * 2, (WAITING, BUSY), {}, 90, 7200),
+    "raised to the cap": ((STEPPING | {"group_timeout_seconds": 7200},) * 2, (WAITING, BUSY), {}, 90, 7200),
+    "years after a step": ((STEPPING | YEARS,) * 2, (WAITING, BUSY), {}, 90, 600),
+    "years after a forward pass": ((STARTING | YEARS | {"has_run_model": True},) * 2, (WAITING, BUSY), {}, 600, 1800),
+    "years in preprocessing": ((STARTING | YEARS,) * 2, (WAITING, BUSY), {}, 600, 7200),
+    "years after a load": ((STARTING | YEARS | {"step": 9, "first_step": 9},) * 2, (WAITING, BUSY), {}, 600, 7200),
     "raised a little": ((STEPPING | {"group_timeout_seconds": 900},) * 2, (WAITING, WAITING), {}, 90, 1800),
     "raised, but set in the spec": ((PATIENT, PATIENT), (WAITING, ASLEEP), {"stepSeconds": 30}, 30, 30),
     "raised, but stopped": ((PATIENT, PATIENT | {"stopped": True}), (WAITING, STOPPED), {}, 90, 90),
@@ -114,6 +119,14 @@ def test_time_until_stall_and_restart(name: str) -> None:
         assert decide(stalled_seconds) is decide((restart_seconds or 10**6) - 1) is Reason.NO_PROGRESS
     if restart_seconds is not None:
         assert decide(restart_seconds) is Reason.HANG
+
+
+def test_timeout_of_years_does_not_delay_the_attempt_after_a_hang() -> None:
+    ranks = (STARTING | YEARS,) * 2
+    second = restart(stall(7200, *ranks, stacks=(WAITING, BUSY)))
+    assert stall(7199, *ranks, before=second, stacks=(WAITING, BUSY)).status.attempt == 3
+    resumed = update_status(second, attempt=3, parent=2)
+    assert stall(7199, *ranks, before=resumed, stacks=(WAITING, BUSY)).status.attempt == 3
 
 
 def test_early_restart_gives_its_reason_instead_of_the_timeout() -> None:
