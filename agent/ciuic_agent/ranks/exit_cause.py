@@ -15,10 +15,19 @@ from itertools import pairwise, takewhile
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX
 from ciuic.ipc.processes import FatalError
 from ciuic.system.cgroup_memory import OomKill
-from ciuic_agent.ranks.tracebacks import CHAINED, Traceback, format_output, join_message, list_tracebacks, shorten
+from ciuic_agent.ranks.tracebacks import (
+    CHAINED,
+    Traceback,
+    format_output,
+    join_message,
+    list_tracebacks,
+    shorten,
+    split_crash_dump,
+)
 from ciuic_api import signatures
 from ciuic_api.signatures import Signature, match_signature
 from ciuic_api.wire.messages import (
+    CRASH_EXIT_CODES,
     MISSING_COMMAND,
     PEER_FAILED_EXIT_CODE,
     UNKNOWN_SIGNAL_EXIT_CODE,
@@ -61,6 +70,7 @@ _TRAINER_ERROR = re.compile("^" + r"\d+".join(map(re.escape, FATAL_ERROR_PREFIX.
 _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ")
 """Matches the rank prefix that PyTorch adds to each line of a traceback."""
 _FRAME = re.compile(r'^ +File "(?P<path>[^"<][^"]*)", line (?P<line>\d+)')
+_CRASHED_FRAME = re.compile(r'^  File "(?P<path>(?!<frozen )[^"]+)", line (?P<line>\d+) in (?P<function>.+)')
 _LIBRARY_PATH = re.compile(r"/(site-packages|dist-packages|lib/python3[.\d]*|ciuic(_agent|_api|_store|_trainer)?)/")
 _ANSI_ESCAPE = re.compile(r"\x1b\[[0-9;:?]*[A-Za-z]")
 
@@ -83,7 +93,7 @@ def describe_failure(
     is what the startup hook has seen of the exit. Secrets must have been removed from it and from the lines.
     """
     shortened = [_clean_line(line) for line in lines]
-    relevant = list(filter(_is_relevant, shortened))
+    relevant, dump = split_crash_dump(list(filter(_is_relevant, shortened)))
     main_lines = _drop_background_errors(relevant)
     was_killed = exit_code in (-signal.SIGKILL, UNKNOWN_SIGNAL_EXIT_CODE)
 
@@ -98,12 +108,15 @@ def describe_failure(
         cause = _clean_line(recorded.message.partition("\n")[0]).strip()
     if not cause and exit_code is not None and (exit_code > 0 or exit_code == -signal.SIGABRT):
         # The last line is the best guess for a rank that ended by itself. For a killed rank it is unrelated.
-        own_lines = list(takewhile(lambda line: line != "Fatal Python error: Aborted", relevant))
+        before_abort = takewhile(lambda line: line != "Fatal Python error: Aborted", shortened)
+        own_lines, _ = split_crash_dump(list(filter(_is_relevant, before_abort)))
         cause = own_lines[-1].strip() if own_lines else ""
     source_line = _find_source_line(relevant, cause)
+    if dump and exit_code in (*CRASH_EXIT_CODES, UNKNOWN_SIGNAL_EXIT_CODE):  # Otherwise a child has crashed.
+        source_line = source_line or _find_crashed_line(dump)
     prefixed = {clean for clean, line in zip(shortened, lines, strict=True) if _RANK_PREFIX.match(line)}
     whole, root = _read_message(relevant, cause, prefixed, recorded)
-    output = format_output(relevant, _find_error_start(relevant, cause))
+    output = format_output([*relevant, *dump], _find_error_start(relevant, cause))
 
     # 2. Recognize the kind of error, which explains it and may point to a node.
     if oom_kill is not None:
@@ -209,6 +222,15 @@ def _find_source_line(lines: Sequence[str], error: str) -> str:
         if frame and not _LIBRARY_PATH.search(frame["path"]):
             return f"{frame['path']}:{frame['line']}"
     return ""
+
+
+def _find_crashed_line(dump: Sequence[str]) -> str:
+    """Return the crashed thread's innermost frame, preferably outside libraries, or an empty string."""
+    frames = list(filter(None, map(_CRASHED_FRAME.match, dump)))
+    if not frames or not any(line.startswith("Current thread") for line in dump):
+        return ""
+    frame = next((frame for frame in frames if not _LIBRARY_PATH.search(frame["path"])), frames[0])
+    return f"{frame['path']}:{frame['line']} in {frame['function']}"
 
 
 def _find_traceback(lines: Sequence[str], index: int) -> Traceback | None:

@@ -477,6 +477,7 @@ class Launcher:
             "OMP_NUM_THREADS": (str(threads), "the pod's CPUs divided by its ranks"),
             "DS_ACCELERATOR": (parse_vendor(self._config.accelerator).device, "follows spec.accelerator"),
             "PYTHONUNBUFFERED": ("1", "log lines appear immediately"),
+            "PYTHONFAULTHANDLER": ("1", "a native crash prints its Python frames"),
             "PYTORCH_NVML_BASED_CUDA_CHECK": ("1", "keeps torch.cuda.is_available() from initializing CUDA"),
         }
         if (interface := find_interface_name(self.address)) is not None:

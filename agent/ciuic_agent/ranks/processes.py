@@ -30,6 +30,7 @@ from ciuic.system import procfs
 from ciuic_agent.log import write_line
 from ciuic_agent.ranks.exit_cause import NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE, announces_abort
 from ciuic_agent.ranks.output import RankOutput, render_line
+from ciuic_agent.ranks.tracebacks import append_line
 from ciuic_agent.threads import Worker
 from ciuic_api.launchers import SHELLS
 from ciuic_api.names import JSON_RECORD_PREFIX
@@ -203,7 +204,7 @@ def _forward_output(
         text = render_line(line)
         # NCCL logs many lines while it shuts down, which would displace the error that caused the exit.
         if not JSON_RECORD_PREFIX.match(text) and " NCCL INFO " not in text:
-            rank.lines.append(redact(text))
+            append_line(rank.lines, redact(text))
         if rank.aborted_at is None and announces_abort(text, rank.rank, time.time()):
             rank.aborted_at = time.monotonic()
         write_line(b"[rank %d] %b" % (rank.rank, line))

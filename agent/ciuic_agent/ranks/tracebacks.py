@@ -4,7 +4,8 @@ The lines have no rank prefix, and none is empty.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import MutableSequence, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 HEADER = "Traceback (most recent call last):"
@@ -18,6 +19,11 @@ PRECEDING_CHARACTERS = 700
 _FRAME = re.compile(r'^  File ".*", line \d+')
 _OUTERMOST_FRAME = re.compile(r'^  File ".*", line \d+(, in (<module>|_run_module_as_main))?$')
 _CLASS = re.compile(r"([^\W\d][\w.<>()]*)(:|$)")
+_DUMP_HEADER = re.compile(r"Fatal Python error: (Segmentation fault|Aborted|Bus error|Illegal instruction|Floating.p)")
+_DUMP_THREAD = re.compile(r"(Current thread|Thread) 0x[0-9a-f]+ .*\(most recent call first\):$")
+_DUMP_DETAIL = re.compile(r'  (File ".*", line \S+ in |Binary file |<|\.\.\.$|Garbage-collecting$)')
+_DUMP_TRAILERS = ("Extension modules: ", "Current thread's C stack trace")
+"""These match the dump that `faulthandler` prints on a fatal signal. It lists the main thread last."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +62,41 @@ def list_tracebacks(lines: Sequence[str]) -> list[Traceback]:
                 found.append(Traceback(start, root, index, name[1], reaches_top))
             start = None
     return found
+
+
+def append_line(lines: MutableSequence[str], line: str) -> None:
+    """Add a line of output. A dump keeps only the crashed and the last thread, or it would displace the error."""
+    if _DUMP_THREAD.match(line):
+        kept = list(lines)
+        while kept and (not kept[-1] or _DUMP_DETAIL.match(kept[-1])):
+            kept.pop()
+        if kept and kept[-1].startswith("Thread 0x"):
+            with suppress(IndexError):  # Another thread may clear the lines.
+                for _ in range(len(lines) - len(kept) + 1):
+                    lines.pop()
+    lines.append(line)
+
+
+def split_crash_dump(lines: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the lines without the dumps of `faulthandler`, and the last dump with only the thread that has crashed.
+
+    If that is no Python thread, the main thread takes its place.
+    """
+    others: list[str] = []
+    header: list[str] = []
+    stacks: list[list[str]] = []
+    for line in lines:
+        if found := _DUMP_HEADER.search(line):  # A progress bar may precede it.
+            header = [line[found.start() :]]
+            stacks = []
+        elif _DUMP_THREAD.match(line):
+            stacks.append([line])
+        elif stacks and _DUMP_DETAIL.match(line):
+            stacks[-1].append(line)
+        elif not line.startswith(_DUMP_TRAILERS):
+            others.append(line)
+    crashed = [stack for stack in stacks if stack[0].startswith("Current")] or stacks
+    return others, header + (crashed[-1] if crashed else [])
 
 
 def _list_frame_lines(lines: Sequence[str]) -> list[int]:

@@ -72,6 +72,8 @@ MISSING_COMMAND = "CommandNotFound"
 UNKNOWN_SIGNAL_EXIT_CODE = -128
 """A rank has this code if its worker ended without exiting by itself, and a shell has discarded the number of the
 signal."""
+CRASH_EXIT_CODES = frozenset(code for number in (4, 6, 7, 8, 11) for code in (-number, 128 + number))
+"""Linux's SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV, also as a shell reports them."""
 TERMINATED_EXIT_CODE = 143
 """The agent exits with this code on SIGTERM. With 0, the kubelet would mark an evicted pod as succeeded and drop the
 eviction reason.
@@ -225,7 +227,7 @@ class AgentFailure(Message, frozen=True, kw_only=True):
     adapter: Name = ""
     """The local RDMA device that it names."""
     source_line: Text = ""
-    """The innermost frame of the user's code in the traceback, as `path:line`."""
+    """The innermost frame of the user's code in the traceback, as `path:line`. A native crash adds its function."""
     error_type: Name = ""
     """The class of the exception that has ended the rank, as a traceback prints it, or USAGE_ERROR or MISSING_COMMAND.
     It never depends on the exception's message, and is empty if it is unknown."""

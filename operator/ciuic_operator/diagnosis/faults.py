@@ -16,6 +16,7 @@ from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     AGENT_RESTARTED,
+    CRASH_EXIT_CODES,
     STOPPED_EXIT_CODE,
     UNKNOWN_SIGNAL_EXIT_CODE,
     AgentFailure,
@@ -60,6 +61,9 @@ MEGATRON_SIGNATURES = (
     signatures.MEGATRON_SUSPECTS_GPU,
     signatures.MEGATRON_RERUN_REQUESTED,
     signatures.MEGATRON_RESULT_INVALID,
+)
+CRASH_REMEDY = (
+    "Native code has crashed. Find the library in the rank's last output, and check its version and its input."
 )
 MAX_NAME_LENGTH = 64
 VOLUME_LIMIT_PATTERN = re.compile(r'Usage of EmptyDir volume "(?P<name>[^"]+)" exceeds the limit')
@@ -425,6 +429,7 @@ def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, s
         rank=rank.rank,
         node=pod.node,
         cause=f"Rank {rank.rank} {outcome}.",
+        remedy=CRASH_REMEDY if code in CRASH_EXIT_CODES and code < 0 else None,
         exit_code=code,
     )
     action = world.job.watchdog_config.find_exit_action(code)

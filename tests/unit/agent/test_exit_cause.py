@@ -1,6 +1,9 @@
 """Tests of deriving the cause of a rank's exit from its last log lines and the cgroup counters."""
 
+import subprocess
+import sys
 import traceback
+from collections import deque
 from pathlib import Path
 
 import pytest
@@ -10,6 +13,7 @@ from ciuic.hook import errors
 from ciuic.ipc.processes import FatalError
 from ciuic.system.cgroup_memory import MemoryStats, detect_oom_kill, find_own_cgroup, read_memory_stats
 from ciuic_agent.ranks.exit_cause import describe_failure
+from ciuic_agent.ranks.tracebacks import append_line
 from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE
 from tests.support.error_messages import MESSAGES
 
@@ -242,3 +246,38 @@ def test_long_message_is_cut_with_a_mark() -> None:
 def test_abort_is_explained_by_the_line_before_it() -> None:
     lines = ["Memory access fault", "Fatal Python error: Aborted", '  File "train.py", line 8 in <module>']
     assert describe_failure(0, -6, lines, 0.0).cause == "Memory access fault"
+
+
+CRASH = """
+import ctypes, os, threading, time
+def decode_video():
+    {statement}
+def wait(depth):
+    wait(depth - 1) if depth else (barrier.wait(), time.sleep(600))
+barrier = threading.Barrier(41)
+for _ in range(40):
+    threading.Thread(target=wait, args=(10,), daemon=True).start()
+barrier.wait()
+while any(frame.f_code.co_filename != "<string>" for frame in os.sys._current_frames().values()):
+    time.sleep(0.01)
+{call}
+"""
+
+
+@pytest.mark.parametrize("call", ["decode_video()", "threading.Thread(target=decode_video).start(); time.sleep(600)"])
+@pytest.mark.parametrize(
+    ("statement", "cause"),
+    [("ctypes.string_at(0)", ""), (r"os.write(2, b'  what():  bad frame\nbye\n'); os.abort()", "bad frame")],
+)
+def test_native_crash_names_its_frame_and_keeps_its_error(
+    tmp_path: Path, call: str, statement: str, cause: str
+) -> None:
+    command = [sys.executable, "-X", "faulthandler", "-c", CRASH.format(statement=statement, call=call)]
+    crashed = subprocess.run(command, capture_output=True, text=True, check=False, cwd=tmp_path)
+    lines = deque[str](maxlen=200)
+    for line in crashed.stderr.splitlines():
+        append_line(lines, line)
+    failure = describe_failure(0, crashed.returncode, list(lines), 0.0)
+    assert (failure.cause, failure.source_line) == (cause, "<string>:4 in decode_video")
+    assert "Fatal Python error" in failure.output and "decode_video" in failure.output
+    assert not describe_failure(0, -9, list(lines), 0.0).source_line, "the dump is that of a child"
