@@ -14,7 +14,7 @@ from ciuic.protocol.variables import RESUME_ENV, build_resume_variables, needs_d
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
 from ciuic_agent.ranks.unprotected_saves import UnprotectedSaves
-from ciuic_agent.saves.coordinator import Assignment, Coordinator, Orders, Proposal, WatcherEndpoint
+from ciuic_agent.saves.coordinator import SILENCE_SECONDS, Assignment, Coordinator, Orders, Proposal, WatcherEndpoint
 from ciuic_agent.saves.disk import MAX_FILES, is_awaited, move_file
 from ciuic_agent.saves.plan import RangeServer
 from ciuic_agent.saves.preparation import Preparation
@@ -29,7 +29,7 @@ from ciuic_api.wire.messages import CheckpointUse, Finding, ScriptCheckpoint
 from ciuic_store.backends.base import StoreError, StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import CheckpointPart, SaveKind
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, SaveKind
 
 logger = logging.getLogger(__name__)
 
@@ -39,8 +39,6 @@ REQUEST_POLL_SECONDS = 0.05
 RETRY_SECONDS = 1.0
 PEER_WAIT_SECONDS = 3.0
 """After a kill, a pod waits this long for the others once the operator knows that one has dropped out."""
-SILENCE_SECONDS = 30.0
-"""After this time without an answer, a pod no longer waits for the others. Pod 0 warns if its calls fail."""
 HOLD_SECONDS = 3600.0
 UPDATE_SECONDS = 20.0
 MAX_NAMED_FILES = 3
@@ -58,6 +56,10 @@ UNKNOWN_SHARING = Finding(
 UNREACHABLE_PODS = Finding(
     "No checkpoint is taken or uploaded, because pod 0 cannot reach the agents of all other pods.",
     "Allow connections on all ports between the pods of the job.",
+)
+DEPARTED_POD = Finding(
+    "The script still trains, but no checkpoint is taken, because a pod was lost after its ranks had succeeded.",
+    "Let all ranks run until the training has ended, or run the last stage as a job of its own.",
 )
 MISSED_SAVES = Finding(
     "No checkpoint is taken, because the script overwrites its save before the agent has listed the directory.",
@@ -145,6 +147,11 @@ class Attempt:
         excess_steps = watcher.newest.excess_steps if watcher.newest else 0
         self.use = CheckpointUse(newest=self._describe_newest(), excess_steps=excess_steps)
         self._has_early_update = False
+        self.finished_token: str | None = None
+        """The checkpoint on which the final update builds that a finished pod stores while other pods still run."""
+        self._steps_with_all_pods: Sequence[int] = ()
+        self.missing: list[str] = []
+        """The paths that the final update lacks."""
         self.has_left_nothing = False
         self.mapped: set[str] = set()
         """The files that the final update must upload even if they seem unchanged."""
@@ -252,7 +259,7 @@ class Attempt:
                 )
                 self._problem = f"The checkpoint directory cannot be used: {error}."
             self.use = self._describe_use(processes)
-            is_alone = self._problem or self._measure_silence() > SILENCE_SECONDS
+            is_alone = self._problem or watcher.orders.lacks_pod or self._measure_silence() > SILENCE_SECONDS
             processes.acknowledge(watcher.activity, except_savers=watcher.holds_next_save and not is_alone)
             self.is_final = is_last
             if is_last or self.update is not None or watcher.view.pending or batches != self._disk.journal.batches:
@@ -266,19 +273,27 @@ class Attempt:
         watcher.poll()
         if self._resume is not None:
             watcher.repeated_steps = self._resume.count_repeated_steps(processes)
+        if not watcher.orders.lacks_pod:
+            self._steps_with_all_pods = watcher.activity.steps
+        if time.monotonic() - self._exited_at > PEER_WAIT_SECONDS:  # Pods that end together need only one update.
+            watcher.try_to_finish()
         if self._config.store is None:
             return
+        token = watcher.newest.token if watcher.newest else NO_CHECKPOINT
+        finished_token = token if watcher.has_finished else None
         # The grace period may end before the wait for a lost pod does, so the files are stored once in advance.
         waits_for_lost_pod = watcher.ending is not None and self._measure_silence() > PEER_WAIT_SECONDS
-        if is_last or (waits_for_lost_pod and not self._has_early_update):
+        if is_last or finished_token != self.finished_token or (waits_for_lost_pod and not self._has_early_update):
             self._has_early_update = True
             self.describe_final_update()
+            self.finished_token = finished_token
             self._on_work()
-        elif self.update is None and time.monotonic() >= self.update_at:
+        elif self.update is None and time.monotonic() >= self.update_at and not watcher.has_finished:
             self.update = watcher.describe_update()
             self.update_at = time.monotonic() + UPDATE_SECONDS
 
     def describe_final_update(self) -> None:
+        self.missing = []
         self.mapped = self.watcher.tracker.list_in_use()
         self.final_update = update = self.watcher.describe_update(is_final=True)
         self.has_left_nothing = update is None or not update.files
@@ -457,6 +472,8 @@ class Attempt:
         is_collecting = watcher.ending is None and not watcher.orders.is_final
         if is_collecting and has_failed_call and self._measure_silence() > SILENCE_SECONDS:
             findings.append(UNREACHABLE_PODS)
+        elif is_collecting and watcher.orders.lacks_pod and watcher.activity.steps != self._steps_with_all_pods:
+            findings.append(DEPARTED_POD)
         elif self._coordinator is not None and self._coordinator.failures >= MAX_MISSED_SAVES:
             findings.append(MISSED_SAVES)
         if UNKNOWN_VOLUME in watcher.orders.volumes:

@@ -22,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
+from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.saves import rules
 from ciuic_agent.saves.rules import CompleteSave, Offer, Settings, View
 from ciuic_api.wire.agent_config import AgentConfig
@@ -31,6 +32,8 @@ from ciuic_store.parts import CheckpointPart, FileEntry, SaveKind
 
 logger = logging.getLogger(__name__)
 
+SILENCE_SECONDS = 30.0
+"""After this time without an answer, a pod no longer waits for the others."""
 MIRROR_SECONDS = 5.0
 MIRROR_PAUSE_FACTOR = 10
 """Undeclared changes make a checkpoint at most this often, and after this multiple of the time that the last one
@@ -57,6 +60,8 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     written: tuple[str, ...] = ()
     unfinished: tuple[str, ...] = ()
     """These two combine the views of all pods, once the ranks have ended."""
+    lacks_pod: bool = False
+    """Whether a pod has left after its success. No checkpoint can be taken without it."""
     is_final: bool = False
 
 
@@ -108,6 +113,9 @@ class Coordinator:
         self._is_step_taken = is_step_taken
         self._clock = clock
         self.orders = Orders()
+        self._views = [View()] * len(pods)
+        """The last answer of each pod."""
+        self._silent_since = math.inf
         self._newest = restored.checkpoint if restored else None
         self._sees_saves = restored is not None and restored.kind > SaveKind.MIRRORED
         self._has_declared = restored is not None and restored.kind is SaveKind.DECLARED
@@ -121,11 +129,13 @@ class Coordinator:
         """The number of complete saves in a row that could not be taken."""
 
     def poll(self) -> bool:
-        """Do one round, and return whether all pods have answered."""
+        """Do one round, and return whether all pods that are still needed have answered."""
         before = self.orders
-        views = self._ask(lambda slot: self._pods[slot].look(before))
-        if views is None:
-            return False
+        answers = self._call_all(lambda slot: self._pods[slot].look(before))
+        self._views = views = [answer or last for answer, last in zip(answers, self._views, strict=True)]
+        if silent := [view for view, answer in zip(views, answers, strict=True) if answer is None]:
+            return self._continue_without(silent)
+        self._silent_since = math.inf
         self._direct(views)
         is_current = all(view.concluded == before.concluded for view in views)
         has_probed = not self.orders.root or (self.orders.probes == before.probes and None not in self.orders.volumes)
@@ -140,23 +150,39 @@ class Coordinator:
                     self.orders = replace(self.orders, dropped=proposal.token)
                     self.failures += 1
             if all(view.ending for view in views) and (save is None or self.failures > 1):
-                written = tuple({path for view in views for path in view.written})
-                unfinished = tuple({path for view in views for path in view.unfinished})
-                self.orders = replace(self.orders, written=written, unfinished=unfinished, is_final=True)
+                self._order_final_updates()
         if self.orders != before:
             self._ask(lambda slot: self._pods[slot].look(self.orders))
         return True
+
+    def _continue_without(self, silent: Sequence[View]) -> bool:
+        """Return whether the attempt goes on without the pods that had these views, and end it after the last rank."""
+        if any(view.ending is not Ending.SUCCEEDED for view in silent):
+            return False
+        self._silent_since = min(self._silent_since, self._clock())
+        if self._clock() - self._silent_since > SILENCE_SECONDS:
+            self.orders = replace(self.orders, lacks_pod=True)
+            if all(view.ending for view in self._views):
+                self._order_final_updates()
+                self.give_up()
+        return all(view.ending in (None, Ending.SUCCEEDED) for view in self._views)
+
+    def _order_final_updates(self) -> None:
+        written = tuple({path for view in self._views for path in view.written})
+        unfinished = tuple({path for view in self._views for path in view.unfinished})
+        self.orders = replace(self.orders, written=written, unfinished=unfinished, is_final=True)
 
     def give_up(self) -> None:
         """Tell the pods that still answer that no checkpoint follows, because another one is gone."""
         self.orders = replace(self.orders, is_final=True)
         self._ask(lambda slot: self._pods[slot].look(self.orders))
 
+    def _call_all(self, call: Callable[[int], Result | None]) -> list[Result | None]:
+        return run_concurrently(call, range(len(self._pods))) if len(self._pods) > 1 else [call(0)]
+
     def _ask(self, call: Callable[[int], Result | None]) -> list[Result] | None:
-        slots = range(len(self._pods))
-        answers = run_concurrently(call, slots) if len(slots) > 1 else [call(0)]
-        results = [answer for answer in answers if answer is not None]
-        return results if len(results) == len(slots) else None
+        results = [answer for answer in self._call_all(call) if answer is not None]
+        return results if len(results) == len(self._pods) else None
 
     def _direct(self, views: Sequence[View]) -> None:
         """Update the orders that do not depend on a new save."""
@@ -178,6 +204,7 @@ class Coordinator:
             upload=upload,
             stored=stored,
             deleted=deleted,
+            lacks_pod=False,
         )
 
     def _find_save(self, views: Sequence[View]) -> CompleteSave | None:

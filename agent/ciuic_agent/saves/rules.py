@@ -302,6 +302,8 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True):
     """The files that the pod is writing. It offers their previous version, if there is one."""
     held: frozenset[str] = frozenset()
     """The files that are unchanged since this pod's previous part."""
+    has_finished: bool = False
+    """Whether the job may complete without this pod, which must therefore get no new files to store."""
 
 
 def list_members(volumes: Sequence[int | None], slot: int) -> tuple[int, ...]:
@@ -332,7 +334,7 @@ def divide_files(offers: Mapping[int, Offer]) -> dict[str, tuple[int, FileEntry]
         slots = [slot for slot, entry in seen[name].items() if entry.version == newest[name].version]
         owner = next((slot for slot in slots if name in offers[slot].held), None)
         if owner is None:
-            owner = min(slots, key=loads.__getitem__)
+            owner = min(slots, key=lambda slot: (offers[slot].has_finished, loads[slot]))
             loads[owner] += newest[name].version.size_bytes
         divided[name] = owner, newest[name]
     return divided

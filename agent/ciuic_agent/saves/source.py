@@ -114,8 +114,6 @@ class ScriptSource(CheckpointSource):
         """The chunks that only the last update has."""
         self._stored_files: tuple[str, dict[str, FileVersion]] = NO_CHECKPOINT, {}
         """The token and the files of the last upload."""
-        self._missing: list[str] = []
-        """The paths that the final update lacks."""
         self._changed: list[list[str]] = []
         """The files that have changed during each of the last uploads."""
         self._unstored: CheckpointPart | None = None
@@ -254,7 +252,6 @@ class ScriptSource(CheckpointSource):
         """Begin to expect checkpoints, and return the environment variables that the ranks need."""
         attempt = self.last_started = self.attempt
         assert attempt is not None
-        self._missing = []
         environ = attempt.start(attempt_dir)
         if self._collector is None:
             self._collector = Collector(
@@ -300,7 +297,7 @@ class ScriptSource(CheckpointSource):
         attempt = self.last_started
         if attempt is None or attempt.watcher.ending is not Ending.SUCCEEDED or self._repository is None:
             return []
-        paths = [self._disk.base] if self.has_final_update() else [*attempt.list_unprotected(), *self._missing]
+        paths = [self._disk.base] if self.has_final_update() else [*attempt.list_unprotected(), *attempt.missing]
         return [path for path in paths if not self._disk.is_persistent(path)][:MAX_NAMED_FILES]
 
     def describe_use(self) -> CheckpointUse:
@@ -323,7 +320,9 @@ class ScriptSource(CheckpointSource):
                 f"The last checkpoint, {unstored.name or unstored.checkpoint} in {unstored.root}, is not in the store."
             )
             findings.append(Finding(cause, "See the log of the pod, and copy the files before the pod is deleted."))
-        return replace(attempt.use, findings=tuple(findings))
+        is_stored = self._repository is None or (attempt.finished_token is not None and attempt.final_update is None)
+        has_stored_results = attempt.watcher.has_finished and is_stored and not self.list_missing_results()
+        return replace(attempt.use, findings=tuple(findings), has_stored_results=has_stored_results)
 
     # --- Uploads ---
 
@@ -446,9 +445,9 @@ class ScriptSource(CheckpointSource):
             return True
         except FileChangedError as error:  # The next checkpoint or update has the file, unless this one is the last.
             if final:
-                self._missing.append(final.get_path(str(error)))
                 files = {name: entry for name, entry in final.files.items() if name != str(error)}
                 if attempt.final_update is final:
+                    attempt.missing.append(final.get_path(str(error)))
                     attempt.final_update = replace(final, files=files)
                 return True
         if final and attempt.final_update is final:
@@ -470,9 +469,9 @@ class ScriptSource(CheckpointSource):
         self._repository.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)
         self._stored_files = _list_versions(stored)
         used = stored.list_chunks().keys()
-        if update.is_final:
-            self._missing += map(update.get_path, writer.changed)
-        else:
+        if update is attempt.final_update:
+            attempt.missing += map(update.get_path, writer.changed)
+        elif not update.is_final:
             self._repository.delete_chunks(self._update_chunks - used)
             self._update_chunks &= used
         self._update_chunks |= used - before

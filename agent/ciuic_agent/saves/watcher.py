@@ -96,6 +96,7 @@ class Watcher:
         self.processes: ProcessObserver | None = None
         self.ending: Ending | None = None
         self.has_failed_rank = False
+        self.has_finished = False
         self.repeated_steps = 0
         self.orders = Orders()
         self.heard_at = clock()
@@ -139,6 +140,19 @@ class Watcher:
             self._record_batches(processes)
             self._staging.make_room()
             self._disk.store_journal()
+
+    def try_to_finish(self) -> None:
+        """Set `has_finished` if the ranks have succeeded, and the pod has no duty for the pods that still run.
+
+        Slot 0 commits and publishes. The first pod on a shared volume stores what the others have yet to write there,
+        and all pods on it share the upload of a save that is waiting.
+        """
+        with self._disk.access():
+            view = self.view
+            has_waiting_save = view.report is not None or bool(view.changes.names)
+            is_free = self.has_own_disk or not view.root or (self.slot != self.members[0] and not has_waiting_save)
+            if view.ending is Ending.SUCCEEDED and self.slot > 0 and is_free and self.candidate is None:
+                self.has_finished = True
 
     @property
     def holds_next_save(self) -> bool:
@@ -372,6 +386,7 @@ class Watcher:
                 files={disk.shorten(path): entry for path, entry in files.items() if not disk.is_apart(path)},
                 unfinished=frozenset(map(disk.shorten, unfinished)),
                 held=frozenset(disk.shorten(path) for path in files if previous.get(path) == files[path].version),
+                has_finished=self.has_finished,
             )
 
     def hold(self, assignment: Assignment) -> bool:

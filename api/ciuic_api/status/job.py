@@ -469,6 +469,8 @@ class InternalState(Schema):
     superseded_attempt: int = 0
     """The last attempt before an edit has made the job start over. Later attempts have higher numbers."""
     stop: Stop | None = None
+    finished_slots: Annotated[tuple[int, ...], Truncated(MAX_UPLOADED_SLOTS)] = ()
+    """The pods that have succeeded and stored their files while others still work. The attempt can do without them."""
     success: Success | None = None
     start: Start | None = None
     last_start_time: str | None = None

@@ -509,6 +509,8 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """The path of a save that the script has left on the pod's own disk, outside all directories that are stored."""
     has_no_outputs: bool = False
     """Whether the script has finished and has left no file in its output directories."""
+    has_stored_results: bool = False
+    """Whether the pod's ranks have succeeded and no file would be lost with it, although other pods may still run."""
 
 
 class SaveReport(Message, frozen=True, kw_only=True):

@@ -181,7 +181,8 @@ def find_faults(world: World) -> list[Fault]:
     if not detected:
         return []
     # A pod that is still terminating may already have caused ranks in other pods to stop.
-    terminating = [pod for pod in current.values() if pod.status_reason in EVICTIONS or received_sigterm(world, pod)]
+    working = [pod for slot, pod in current.items() if slot in world.working_slots]
+    terminating = [pod for pod in working if pod.status_reason in EVICTIONS or received_sigterm(world, pod)]
     detected = [*(classify_pod_fault(world, pod.slot, pod) for pod in terminating), *detected, *find_gpu_faults(world)]
     pod_faults = [fault for fault in detected if fault.rank is None]
     rank_faults = [fault for fault in detected if fault.rank is not None]
@@ -221,7 +222,7 @@ def _find_unhealthy_slots(world: World) -> list[int]:
     """Return the slots that have no running pod or whose agent reports anything other than normally running ranks."""
     current = world.current_pods
     reports = world.reports
-    slots = range(world.job.nodes)
+    slots = world.working_slots
     attempt = world.job.status.attempt
     unhealthy = {slot for slot in slots if slot not in current or _is_awaiting_restart(world, slot)}
     for slot, report in reports.items():
@@ -254,7 +255,7 @@ def describe_unusable_pod(report: Report) -> str:
 def find_gpu_faults(world: World) -> Iterator[Fault]:
     """Yield a fault for each pod with an unusable GPU, which is the likely cause of any rank failure or stall."""
     for slot, report in world.reports.items():
-        if not report.gpu_faults or report.attempt != world.job.status.attempt:
+        if not report.gpu_faults or report.attempt != world.job.status.attempt or slot in world.finished_slots:
             continue
         failed = gpu_faults.find_failed_gpu(report)
         if failed is not None:

@@ -122,8 +122,8 @@ def find_stall(world: World) -> Stall | None:
     One rank within its timeout rules out a stall, because all the others may be waiting for it in a collective.
     """
     status = world.job.status
-    agents = world.slot_agents
-    if len(agents) < world.job.nodes:
+    agents = world.working_agents
+    if len(agents) < len(world.working_slots):
         return None
     stall: Stall | None = None
     for agent in agents.values():
@@ -152,7 +152,7 @@ def find_stalled_command(world: World) -> tuple[int, float] | None:
         for slot, report in world.reports.items()
         if report.command_idle_seconds is not None
     }
-    if not idle_seconds or sum(rank.exit_code == 0 for rank in world.ranks) < world.rank_count:
+    if not idle_seconds or len(world.succeeded_ranks) < world.rank_count:
         return None
     timeout = find_silence_timeout(world.ranks[0], world.job.watchdog_config.timeouts) or MIN_SCRIPT_TIMEOUT_SECONDS
     if min(idle_seconds.values()) < timeout:
@@ -162,15 +162,16 @@ def find_stalled_command(world: World) -> tuple[int, float] | None:
 
 def may_still_be_stalled(world: World) -> bool:
     """Return whether a known stall may be continuing: some reports are late, and none of the others shows progress."""
-    if world.job.status.diagnostics_request_time is None or all(agent.fresh for agent in world.slot_agents.values()):
+    agents = world.working_agents.values()
+    if world.job.status.diagnostics_request_time is None or all(agent.fresh for agent in agents):
         return False
-    ranks = [rank for agent in world.slot_agents.values() if agent.fresh for rank in agent.report.ranks]
+    ranks = [rank for agent in agents if agent.fresh for rank in agent.report.ranks]
     return all(rank.exit_code == 0 or _seconds_until_check(world, rank) <= 0 for rank in ranks)
 
 
 def seconds_until_stall(world: World) -> float:
     """Return a lower bound on the seconds until a stall could be detected, or infinity if a report is stale."""
-    for agent in world.slot_agents.values():
+    for agent in world.working_agents.values():
         if not agent.fresh:
             return math.inf
         for rank in agent.report.ranks:
@@ -301,16 +302,18 @@ def describe_ended_rank(world: World) -> str:
                     f"The main thread of rank {rank.rank} ({location}) has ended, but another thread or an exit handler"
                     " keeps its process running."
                 )
+    if ranks := world.succeeded_ranks:
+        return f"Rank {ranks[0]} has exited with code 0, but other ranks are still running."
     return ""
 
 
 def _find_awaited_exit(world: World, stacks: Sequence[Stack]) -> Suspect | None:
     """Return a rank that has exited if all remaining ranks are in a collective."""
-    exited = next((rank for rank in world.ranks if rank.exit_code == 0), None)
+    exited = min(world.succeeded_ranks, default=None)
     waiting = {stack.rank for stack in stacks if is_in_collective(stack)}
     if exited is None or any(rank.exit_code is None and rank.rank not in waiting for rank in world.ranks):
         return None
-    return Suspect(rank=exited.rank, explanation="they are waiting for it in a collective")
+    return Suspect(rank=exited, explanation="they are waiting for it in a collective")
 
 
 def _is_working_outside_steps(world: World, running: Sequence[RankState], stacks: Sequence[Stack]) -> bool:

@@ -66,7 +66,7 @@ def find_lost_pods(world: World, seconds: float = HEARTBEAT_TIMEOUT_SECONDS) -> 
         return ()
     if world.server_uptime_seconds < RECONNECT_SECONDS or world.is_slowed:
         return ()
-    silent_slots = sorted(world.unreported_pods.keys() | world.stale_agents.keys())
+    silent_slots = sorted({*world.unreported_pods, *world.stale_agents} - world.finished_slots)
     if not silent_slots:
         return ()
     # In a shared outage, pods disconnect and reconnect at slightly different times. Count each pod as affected from its
@@ -178,7 +178,8 @@ def find_disconnected_pods(world: World) -> list[Pod]:
     # Pods that belong to another operator installation have their own message.
     unreachable = [pod for pod in world.unreported_pods.values() if pod.server_identity == world.server_identity]
     unreachable += [world.current_pods[slot] for slot in world.stale_agents]
-    return [pod for pod in unreachable if disconnected_seconds(world, pod) >= UNREACHABLE_SECONDS]
+    needed = [pod for pod in unreachable if pod.slot not in world.finished_slots]
+    return [pod for pod in needed if disconnected_seconds(world, pod) >= UNREACHABLE_SECONDS]
 
 
 def find_unreachable_pods(world: World) -> tuple[Pod, ...]:
@@ -217,7 +218,7 @@ def find_partition_for_stall(world: World, since_seconds: float, timeout_seconds
 
 def find_partition(world: World, min_seconds: float, max_seconds: float = math.inf) -> Partition | None:
     """Return a network partition between pods whose duration is within the given range of seconds, or None."""
-    fresh = {slot: agent.report for slot, agent in world.slot_agents.items() if agent.fresh}
+    fresh = {slot: agent.report for slot, agent in world.working_agents.items() if agent.fresh}
     if not any(peer.unreachable_seconds >= min_seconds for report in fresh.values() for peer in report.peers):
         return None
     slots = {pod.incarnation: slot for slot, pod in world.current_pods.items()}

@@ -314,6 +314,7 @@ def next_attempt(world: World, status: JobStatus) -> JobStatus:
         attempt=status.attempt + 1,
         ranks_started=False,
         stop=None,
+        finished_slots=(),
         success=None,
         unused_attempts=0,
         parent=get_lineage_tip(status),

@@ -497,6 +497,29 @@ class World:
         nodes = self.job.nodes
         return {pod.slot: pod for pod in self.active_pods if pod.slot != SPARE and pod.slot < nodes}
 
+    @cached_property
+    def finished_slots(self) -> frozenset[int]:
+        """Return the slots that the running attempt no longer needs. Nothing that happens to their pods is a fault."""
+        return frozenset(self.job.status.finished_slots)
+
+    @cached_property
+    def working_slots(self) -> frozenset[int]:
+        return frozenset(range(self.job.nodes)) - self.finished_slots
+
+    @property
+    def working_agents(self) -> Mapping[int, Agent]:
+        """Return `slot_agents` without those of finished slots."""
+        if not self.finished_slots:
+            return self.slot_agents
+        return {slot: agent for slot, agent in self.slot_agents.items() if slot not in self.finished_slots}
+
+    @property
+    def succeeded_ranks(self) -> list[int]:
+        """Return the ranks that have exited with code 0, including those whose pods are gone."""
+        size = self.job.spec.ranks_per_node
+        finished = {slot * size + index for slot in self.finished_slots for index in range(size)}
+        return sorted(finished.union(rank.rank for rank in self.ranks if rank.exit_code == 0))
+
     @property
     def surplus_pods(self) -> tuple[Pod, ...]:
         """Return the active pods whose slots no longer exist because the job has shrunk."""
@@ -676,7 +699,7 @@ class World:
     @cached_property
     def has_halted_rank(self) -> bool:
         """Return whether any rank is stopped by a signal, has exited successfully or has lost its main thread."""
-        return any(rank.stopped or rank.exit_code == 0 or rank.main_thread_ended for rank in self.ranks)
+        return bool(self.succeeded_ranks) or any(rank.stopped or rank.main_thread_ended for rank in self.ranks)
 
     @property
     def ranks_per_pod(self) -> int:

@@ -182,6 +182,7 @@ def plan(world: World) -> Plan:
     `recheck_after` of the last plan. A recovery therefore takes several passes, each of which makes one decision.
     """
     observed = world.with_status(progress.aggregate_reports(world))
+    observed = observed.with_status(last_upload.record_finished_slots(observed))
     observed = observed.with_status(last_upload.track_uploads(observed))
     phase = determine_phase(observed)
     result = _apply_first_rule(observed, phase)
@@ -201,7 +202,8 @@ def plan(world: World) -> Plan:
     # Directives come last, because agents may only be sent what is persisted.
     directives = add_requests(result, build_directives(observed, status))
     recheck_after = min([result.recheck_after, *world.move_delays.values()])
-    return replace(result, status=status, directives=directives, recheck_after=recheck_after)
+    urgent = result.urgent or status.finished_slots != world.job.status.finished_slots
+    return replace(result, status=status, directives=directives, recheck_after=recheck_after, urgent=urgent)
 
 
 def _apply_first_rule(world: World, phase: JobPhase) -> Plan:

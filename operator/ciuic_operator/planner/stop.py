@@ -309,6 +309,8 @@ def list_attempt_pods(world: World) -> list[Pod]:
     pods = []
     for slot in range(world.job.nodes):
         pod = world.current_pods.get(slot) or world.newest_pods.get(slot)
+        if slot in world.finished_slots and (slot in world.stale_agents or slot in world.unreported_pods):
+            continue  # It has nothing that is worth a wait.
         if pod is not None and (pod.active or pod.deleting or pod.incarnation not in replaced):
             pods.append(pod)
     return pods

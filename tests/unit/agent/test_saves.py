@@ -20,7 +20,7 @@ from ciuic_agent.peers import transfer
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves import attempt, disk
 from ciuic_agent.saves.attempt import UNREACHABLE_PODS
-from ciuic_agent.saves.coordinator import Assignment
+from ciuic_agent.saves.coordinator import SILENCE_SECONDS, Assignment
 from ciuic_agent.saves.plan import build_plan, open_stored
 from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.rules import Offer, View, divide_files
@@ -262,10 +262,10 @@ def test_pod_that_has_failed_long_before_the_restart_takes_part_in_the_last_chec
     failed = job.pods[1].saves.attempt
     assert failed is not None
     failed.handle_ranks_exited(Ending.KILLED)
-    job.wait(2 * attempt.SILENCE_SECONDS)  # The rank of pod 0 still runs.
+    job.wait(2 * SILENCE_SECONDS)  # The rank of pod 0 still runs.
     failed.finish()
     assert not failed._is_over()
-    job.wait(2 * attempt.SILENCE_SECONDS)
+    job.wait(2 * SILENCE_SECONDS)
     assert failed._is_over()
 
 
@@ -897,3 +897,33 @@ def test_pod_gets_back_only_its_own_workspace_and_that_of_pod_0(tmp_path: Path, 
     plan = build_plan(job.pods[2].config, fetcher, fetcher.read_parts(), 2, members=members)
     owners = {Path(path).name: file.is_own for path, file in plan.files.items()}
     assert owners == {"last.pt": is_shared, "log-0": False, "log-2": True}
+
+
+def test_finished_pod_gets_no_new_files_of_a_shared_volume(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2, is_shared=True)
+    job.pods[1].watcher.ending = Ending.SUCCEEDED
+    job.wait()
+    job.pods[1].watcher.try_to_finish()
+    for name in ("a.bin", "b.bin"):
+        job.script.write(name, "merged")
+    job.end(Ending.SUCCEEDED)
+    parts = [pod.watcher.newest for pod in job.pods]
+    assert [part and set(part.files) for part in parts] == [{"a.bin", "b.bin"}, set()]
+
+
+def test_final_updates_wait_for_the_last_rank_when_a_finished_pod_is_gone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = SavingJob(tmp_path, nodes=3, is_shared=True)
+    first, gone, last = (pod.watcher for pod in job.pods)
+    first.ending = gone.ending = Ending.SUCCEEDED
+    job.wait()
+    first.try_to_finish()
+    assert not first.has_finished, "it stores what the last pod writes"
+    monkeypatch.setattr(gone, "look", lambda orders: None)
+    job.wait(4 * SILENCE_SECONDS)
+    assert job.coordinator.poll()
+    assert (last.orders.lacks_pod, first.orders.is_final) == (True, False)
+    last.ending = Ending.SUCCEEDED
+    job.wait()
+    assert first.orders.is_final and last.orders.is_final

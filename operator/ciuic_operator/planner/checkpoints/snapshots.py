@@ -169,7 +169,7 @@ def list_pods_to_move(world: World) -> list[Pod]:
     nodes = {*world.job.excluded_nodes, *(name for name, node in world.nodes.items() if node.termination)}
     if not nodes:
         return []
-    return [pod for pod in world.current_pods.values() if pod.node in nodes]
+    return [pod for pod in world.current_pods.values() if pod.node in nodes and pod.slot in world.working_slots]
 
 
 def is_store_stale(world: World) -> bool:

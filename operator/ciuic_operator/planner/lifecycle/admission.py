@@ -269,7 +269,7 @@ def _are_pods_ready(world: World, status: JobStatus) -> bool | None:
     """Return whether all rank pods are running, or None while that is unknown or they are being stopped on purpose."""
     if world.reconnecting or status.state in STOPPED_STATES:
         return None
-    return sum(pod.phase == "Running" for pod in world.current_pods.values()) >= world.job.nodes
+    return world.working_slots <= {slot for slot, pod in world.current_pods.items() if pod.phase == "Running"}
 
 
 def _describe_kind(scheduler: AnyScheduler) -> str:

@@ -3,10 +3,12 @@
 The success is in `status.internal.success`, so it outlives the pods and the operator's process. A time limit, a
 suspension, an eviction or an edit then waits for the uploads. The record is removed only if a pod is lost before its
 files are in the store, and the usual rules then run the job again. See docs/design/recovery.md.
+
+A pod that succeeds before the others is recorded in `status.internal.finishedSlots` once its files are stored.
 """
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import JobStatus
+from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_api.wire.messages import AgentState, Publication, Report
 from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, find_lost_pods, is_silent
 from ciuic_operator.model.status import seconds_since, update_status
@@ -18,8 +20,8 @@ from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS
 def have_ranks_succeeded(world: World) -> bool:
     """Return whether the current reports show that all ranks have finished their work."""
     status = world.job.status
-    reports = world.reports.values()
-    if len(reports) < world.job.nodes or not all(_has_succeeded(world, report) for report in reports):
+    reports = [agent.report for agent in world.working_agents.values()]
+    if len(reports) < len(world.working_slots) or not all(_has_succeeded(world, report) for report in reports):
         return False
     # A custom script may exit with code 0 on SIGTERM although its work is unfinished.
     is_stopping = status.stop is not None or any(report.terminating for report in reports)
@@ -30,6 +32,25 @@ def _has_succeeded(world: World, report: Report) -> bool:
     if report.attempt != world.job.status.attempt or report.state is not AgentState.EXITED or not report.ranks:
         return False
     return all(rank.exit_code == 0 and rank.step >= (world.total_steps or 0) for rank in report.ranks)
+
+
+def record_finished_slots(world: World) -> JobStatus:
+    """Record the pods that have finished before the others. Only the next attempt needs them again."""
+    status = world.job.status
+    is_working = status.ranks_started and status.state not in INACTIVE_STATES and not (status.stop or status.success)
+    if not is_working or have_ranks_succeeded(world):
+        return status
+    finished = {slot for slot, agent in world.working_agents.items() if _has_finished(world, agent.report)}
+    return update_status(status, finished_slots=tuple(sorted(finished | world.finished_slots)))
+
+
+def _has_finished(world: World, report: Report) -> bool:
+    # A script may exit with code 0 on SIGTERM, and the nodes of a Ray job end only while its head reports its success.
+    if not _has_succeeded(world, report) or report.terminating or report.ray is not None:
+        return False
+    if report.failure is not None or report.list_agent_warnings(Reason.OUTPUTS_NOT_SAVED):
+        return False
+    return report.uploads_done or (report.checkpoint_use is not None and report.checkpoint_use.has_stored_results)
 
 
 def track_uploads(world: World) -> JobStatus:
@@ -55,7 +76,7 @@ def track_uploads(world: World) -> JobStatus:
             uploaded.discard(slot)
             if success.missing_slot == slot:
                 success = success.model_copy(update={"missing_outputs": None, "missing_slot": None})
-    if world.job.has_store and lost - uploaded:
+    if world.job.has_store and lost - uploaded - world.finished_slots:
         return update_status(status, success=None)
     return update_status(status, success=success.model_copy(update={"uploaded_slots": tuple(sorted(uploaded | lost))}))
 
@@ -122,7 +143,8 @@ def _find_lost_slots(world: World) -> set[int]:
             lost.add(slot)
         elif agent is None or not agent.fresh:
             is_container_down = pod.exit_code is not None or bool(pod.waiting_reason)
-            if is_container_down or world.is_gone(pod) or (pod.deleting and is_silent(world, pod)):
+            may_leave = pod.deleting or slot in world.finished_slots
+            if is_container_down or world.is_gone(pod) or (may_leave and is_silent(world, pod)):
                 lost.add(slot)
     return lost
 

@@ -95,7 +95,7 @@ def _describe_training_ranks(world: World) -> str:
     unreachable = len(find_disconnected_pods(world))
     exited = []
     if not world.job.capabilities.has_managed_loop:
-        exited = [rank.rank for rank in world.ranks if rank.exit_code == 0]
+        exited = world.succeeded_ranks
     if len(exited) == ranks:
         return "All ranks exited successfully. Waiting for the command to finish"
     if exited:
@@ -116,8 +116,8 @@ def _describe_restore_wait(world: World) -> str | None:
 
 def _has_started_training(world: World, status: JobStatus) -> bool:
     """Return whether all pods have launched their ranks and, if they must report steps, a new step has completed."""
-    reports = world.reports
-    if len(reports) < world.job.nodes:
+    reports = {slot: agent.report for slot, agent in world.working_agents.items()}
+    if len(reports) < len(world.working_slots):
         return False
     if any(report.attempt != status.attempt or report.state not in LAUNCHED_STATES for report in reports.values()):
         return False

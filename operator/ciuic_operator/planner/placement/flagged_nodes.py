@@ -189,7 +189,7 @@ def _list_flagged_pods(world: World) -> list[tuple[Pod, Signal]]:
     flagged = []
     for pod in world.current_pods.values():
         node = world.get_node(pod)
-        if node is None or not node.signals or node.termination is not None:
+        if node is None or not node.signals or node.termination is not None or pod.slot in world.finished_slots:
             continue
         signals = [signal for signal in node.signals if signal.action is not Response.AVOID]
         if signals:

@@ -58,7 +58,7 @@ def is_outdated(world: World, scheduler: AnyScheduler, group: Group) -> bool:
     if covers_new_pods(job, scheduler, group):
         return False
     replaces_all_pods = not world.active_pods or bool(list_outdated_fields(job))
-    return replaces_all_pods or (scheduler.has_quota and len(world.active_pods) < job.nodes)
+    return replaces_all_pods or (scheduler.has_quota and len(world.active_pods) < len(world.working_slots))
 
 
 def covers_new_pods(job: Job, scheduler: AnyScheduler, group: Group) -> bool:

@@ -265,10 +265,11 @@ def has_time_to_prepare(world: World, pod: Pod) -> bool:
 def count_replacements(world: World) -> int:
     """Return how many spares the job needs for pods that are about to move or are terminating."""
     moves = list_planned_moves(world)
-    vacant = world.job.nodes - len(world.current_pods)
+    vacant = len(world.working_slots.difference(world.current_pods))
     if not moves and vacant <= 0:
         return 0
     existing = min(len(world.spares), len(moves) + vacant)
     if not may_create_extra_pods(world) or world.job.status.state is not State.RUNNING or not world.job.watchdog:
         return existing
-    return max(existing, sum(has_time_to_prepare(world, pod) for pod in moves) + len(world.terminating_agents))
+    terminating = world.working_slots.intersection(world.terminating_agents)
+    return max(existing, sum(has_time_to_prepare(world, pod) for pod in moves) + len(terminating))

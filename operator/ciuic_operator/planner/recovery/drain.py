@@ -77,7 +77,7 @@ def _find_drained_pod(world: World) -> DrainedPod | None:
 def _find_graceful_termination(world: World) -> Fault | None:
     for pod in list_attempt_pods(world):
         is_leaving = not pod.active or received_sigterm(world, pod)
-        if is_leaving and pod.deletion_grace_seconds != 0:
+        if is_leaving and pod.deletion_grace_seconds != 0 and pod.slot in world.working_slots:
             fault = classify_pod_fault(world, pod.slot, pod)
             if fault.reason in GRACEFUL_REASONS:
                 return fault

@@ -186,7 +186,7 @@ def collect_diagnostics(world: World) -> tuple[JobStatus, dict[int, Diagnostics]
     }
     waited_seconds = seconds_since(status.diagnostics_request_time, world.now)
     # A negative age means that the clock was set back, which is treated as a timeout.
-    if len(bundles) < world.job.nodes and 0 <= waited_seconds < DIAGNOSTICS_TIMEOUT_SECONDS:
+    if not world.working_slots <= bundles.keys() and 0 <= waited_seconds < DIAGNOSTICS_TIMEOUT_SECONDS:
         return status, None
     return status, bundles
 
@@ -300,7 +300,7 @@ def _find_driver_fault(world: World, summary: str, suspect: hang_attribution.Sus
     for slot, report in world.reports.items():
         driver = gpu_faults.describe_unresponsive_driver(report)
         is_suspected = suspect is None or suspect.rank in (None, *(rank.rank for rank in report.ranks))
-        if driver is not None and is_suspected:
+        if driver is not None and is_suspected and slot in world.working_slots:
             pod = world.current_pods[slot]
             message = join_sentences(driver.cause, summary)
             return Fault(
@@ -345,11 +345,11 @@ def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspe
         cause = join_sentences(summary, suspect.explanation)
         return Fault(reason=Reason.HANG, slot=None, cause=cause)
     slot = world.job.find_slot(suspect.rank)
-    pod = world.current_pods[slot]
+    pod = world.current_pods.get(slot)  # A pod that has finished may be gone.
     return Fault(
         reason=Reason.HANG,
         slot=slot,
         rank=None if suspect.process else suspect.rank,
-        node=pod.node,
+        node=pod.node if pod else None,
         cause=join_sentences(f"{suspect.label} is blocking the other ranks: {suspect.explanation}", summary),
     )
