@@ -504,10 +504,10 @@ def _has_callback_with_files(trainer: Any) -> bool:
 def _list_hooks(trainer: Any) -> Iterator[object]:
     """Yield what `_save_checkpoint` calls.
 
-    That includes neither `on_save` nor the hooks of Accelerate's `save_state`.
+    That includes neither `on_save` nor the hooks of Accelerate's `save_state`. A callback's `state` is left out,
+    because it only describes the callback.
     """
     yield from list_methods([trainer], *_SAVE_METHODS)
-    yield from list_methods(trainer.callback_handler.callbacks, "state")
     yield from list_methods([trainer.model, getattr(trainer, "processing_class", None)], "save_pretrained")
     yield from list_state_hooks(trainer.model, trainer.optimizer, trainer.lr_scheduler)
 

@@ -527,11 +527,13 @@ def _get_synchronous_plugin(trainer: Any) -> Any:
 
 
 def _list_hooks(trainer: Any) -> Iterator[object]:
-    """Yield what `dump_checkpoint` and the strategy's save call."""
+    """Yield what `dump_checkpoint` and the strategy's save call, if it may have side effects."""
     model = trainer.lightning_module
     strategy = trainer.strategy
     loaders = trainer.fit_loop._combined_loader.flattened
-    owners = (model, trainer.datamodule, *trainer.callbacks, trainer.precision_plugin, strategy)
+    owners = (model, trainer.precision_plugin, strategy)
+    # Their `state_dict` exists only to describe them for a resume. That of a model may also swap or gather weights.
+    yield from list_methods((trainer.datamodule, *trainer.callbacks), "on_save_checkpoint")
     yield from list_methods(
         owners, "on_save_checkpoint", "save_checkpoint", "lightning_module_state_dict", "optimizer_state"
     )
