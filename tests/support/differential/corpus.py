@@ -280,13 +280,14 @@ CURRENT_PROGRAMS = (
     describe_framework_program("trainer_nightly_on_volume", "35", script="trainer_stock.py out", days=2),
     describe_framework_program("trainer_only_model", "35", script="trainer_stock.py out --save-only-model"),
     describe_framework_program("trainer_average", "step 25"),
+    describe_framework_program("trainer_reference", "15", warning="SyncRefModelCallback uses a second model"),
     describe_framework_program("trainer_remaining_folds", "fold 1 step 5"),
     describe_framework_program("trainer_search", "trial 2 step 15", packages="optuna"),
 )
 
 NEEDS_NEWER_LIBRARIES = {
-    "torch21": ("lightning_last_batch", "trainer_experts", "trainer_patience", "trainer_stopped"),
-    "torch26": ("lightning_last_batch", "trainer_experts"),
+    "torch21": ("lightning_last_batch", "trainer_experts", "trainer_patience", "trainer_reference", "trainer_stopped"),
+    "torch26": ("lightning_last_batch", "trainer_experts", "trainer_reference"),
 }
 LOSES_ORDER_ON_TORCH21 = ("trainer_epochs", "trainer_nightly", "trainer_nightly_on_volume", "trainer_split")
 """These resume within a later epoch, whose order transformers 4.37 does not restore."""

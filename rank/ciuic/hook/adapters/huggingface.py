@@ -122,7 +122,7 @@ class _Session:
         if self.reports_saves:
             self.watch_saves(type(trainer))
         arguments = trainer.args
-        holder = _find_callback_with_model(trainer)
+        holder = _find_callback_with_model(trainer, with_libraries=False)
         # With several ranks, only some may have that callback, and all must resume alike.
         lacks_state = holder is not None and arguments.world_size == 1
         obstacle = _find_load_obstacle()
@@ -140,14 +140,7 @@ class _Session:
         )
         if obstacle is not None:
             checkpoints.warn(*obstacle)
-        if holder is not None:
-            checkpoints.warn(
-                f"The callback {holder} uses a second model in each step, which the Trainer's checkpoints do not"
-                " contain.",
-                "If it changes that model, as an average of the weights does, save it in `on_save` and resume in the"
-                " script.",
-                affects_resume=True,
-            )
+        _warn_about_second_model(trainer)
         _warn_about_settings(arguments)
         return checkpoint
 
@@ -300,6 +293,8 @@ class _Loop:
                 self._restore_callbacks()
             self._offer()
             checkpoints.state.check_load(self.trainer.optimizer)
+        elif event == "on_epoch_begin":  # A callback may have created its model in `on_train_begin`.
+            _warn_about_second_model(self.trainer)
         elif event == "on_step_end":
             self._has_new_step = True
             self._has_epoch_ended = False
@@ -567,16 +562,28 @@ def _has_whole_state(checkpoint: Path) -> bool:
     return (has_optimizer or is_remote) and (checkpoint / STATE_FILE).is_file()
 
 
+def _warn_about_second_model(trainer: Any) -> None:
+    if holder := _find_callback_with_model(trainer, with_libraries=True):
+        checkpoints.warn(
+            f"The callback {holder} uses a second model in each step, which the Trainer's checkpoints do not contain.",
+            "If it changes that model, as with an average of the weights or sync_ref_model, a resume loses the changes."
+            " Save the model in the callback's `on_save`, and load it in the script.",
+            affects_resume=True,
+        )
+
+
 @guarded
-def _find_callback_with_model(trainer: Any) -> str | None:
-    """Return the name of a callback of the user that works with another model in each step, and saves nothing."""
+def _find_callback_with_model(trainer: Any, *, with_libraries: bool) -> str | None:
+    """Return the name of a callback that works with another model in each step, and saves nothing."""
     module_class = sys.modules["torch"].nn.Module
     trained = set(map(id, trainer.model.parameters()))
     for callback in trainer.callback_handler.callbacks:
         if find_user_code(list_methods([callback], "on_save", "state")):
             continue
         for method in list_methods([callback], "on_step_end", "on_optimizer_step"):
-            if not inspect.isfunction(method) or not find_user_code([method]):
+            if not inspect.isfunction(method) or method.__module__ == "transformers.trainer_callback":
+                continue  # Every callback inherits these methods.
+            if not with_libraries and not find_user_code([method]):
                 continue
             variables = inspect.getclosurevars(method)
             for value in (*vars(callback).values(), *variables.globals.values(), *variables.nonlocals.values()):
