@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ciuic.ipc import processes
-from ciuic.ipc.checkpoint_directory import Digest, Observations, Save, Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import Digest, Observations, Save, Scope, TrainingStage, list_stage_directories
 from ciuic.ipc.processes import ProcessRecord
 from ciuic.ipc.progress import Progress, ProgressReader, Source
 from ciuic.system import procfs
@@ -131,7 +131,7 @@ class ProcessObserver:
 
         Those of stages take precedence.
         """
-        directories = [stage.directory for stage in self.list_stages() if stage.directory]
+        directories = list_stage_directories(self.list_stages())
         if not directories:
             for record in self.observations:
                 directories += record.directories

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Save, Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Save, Scope, TrainingStage, list_stage_directories
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.saves import rules
 from ciuic_agent.saves.confinement import PathSigner
@@ -261,9 +261,10 @@ class Watcher:
         if not directories and self.orders.root and not self._config.checkpoint_directory:
             directories = (self.orders.root,)
         for directory in directories:
-            is_stage = any(stage.directory == directory for stage in activity.stages)
+            is_stage = directory in list_stage_directories(activity.stages)
             disk.open(directory, is_stage=is_stage, since_ns=self._started_ns)
-            if is_stage and directory not in self._begun and disk.is_empty(directory):
+            has_saves = any(stage.directory == directory for stage in activity.stages)
+            if has_saves and directory not in self._begun and disk.is_empty(directory):
                 disk.journal.unused.add(directory)
             self._begun.add(directory)
         if len(self.members) > 1:

@@ -186,6 +186,7 @@ class CheckpointEvents:
         requested: object = None,
         reports_saves: bool = True,
         has_generated_directory: bool = False,
+        can_change_directory: bool = False,
         is_trial: bool = False,
         has_whole_state: Callable[[Path], bool] = lambda checkpoint: True,
         obstacle: CauseAndRemedy | None = None,
@@ -202,8 +203,9 @@ class CheckpointEvents:
                 total number of steps and the world size, which a user may change between attempts.
             requested: The checkpoint that the script itself has asked for, if any.
             reports_saves: Pass False if the framework's save function was not found. The directory is then mirrored.
-            has_generated_directory: Pass True if the directory has a new name after each start. A resumed stage then
-                keeps its earlier one, and the adapter must direct the saves to `checkpoints.stage_directory`.
+            has_generated_directory: Pass True if the framework gives the directory a new name after each start.
+            can_change_directory: Pass True if the adapter directs the saves to `checkpoints.stage_directory`. A resumed
+                stage then keeps its earlier directory if the name is generated or has a timestamp.
             is_trial: Pass True for a trial of a hyperparameter search. Trials always start from the beginning.
             has_whole_state: Returns whether a checkpoint contains the optimizer's state. If not, it is not resumed.
             obstacle: A tuple of two sentences, a cause and a remedy, if the framework cannot load any checkpoint.
@@ -229,6 +231,16 @@ class CheckpointEvents:
         if is_trial:
             framework += TRIAL_SUFFIX
         new = NewStage(self._briefing, framework, resolved, settings, requested, has_generated_directory)
+        previous = new.previous
+        self.resume_obstacle = new.find_resume_obstacle((*self._observations.stages, new.stage)) or obstacle
+        self._refusal = checkpoint = None
+        if previous is not None and (previous.checkpoint is not None or previous.step > previous.offset):
+            self._refusal = self.resume_obstacle or new.find_checkpoint_problem(has_whole_state)
+            checkpoint = None if self._refusal else previous.checkpoint
+        elif is_trial and self._briefing.stages:  # The progress of the earlier trials is lost.
+            self._refusal = self.resume_obstacle
+        if checkpoint is not None and can_change_directory:
+            new.return_to_directory()
 
         stages = (*self._observations.stages, new.stage)[-records.MAX_STAGES :]
         marks = self._add_marks(*new.marks)
@@ -236,28 +248,17 @@ class CheckpointEvents:
         self._has_unsecured_save = False
         self._wait_for_agent(STAGE_TIMEOUT_SECONDS)
 
-        self._is_loading = False
-        self._refusal = None
+        self._is_loading = checkpoint is not None
         self._has_stepped = False
         self._injected = None
         self._is_own_resume = bool(requested) and not self._briefing.automatic_directory
         self._forget_state()
-        self.resume_obstacle = new.find_resume_obstacle(stages) or obstacle
         self._inexact_setting = None
-
-        previous = new.previous
-        if previous is None or (previous.checkpoint is None and previous.step <= previous.offset):
-            if is_trial and self._briefing.stages:  # The progress of the earlier trials is lost.
-                self._refusal = self.resume_obstacle
-            return None
-        self._refusal = self.resume_obstacle or new.find_checkpoint_problem(has_whole_state)
-        if self._refusal is not None:
-            return None
-        log(f"resuming {framework} from {previous.checkpoint}")
-        self._is_loading = True
-        if not self._is_own_resume or _is_other_checkpoint(requested, previous.checkpoint):
-            self._injected = previous.checkpoint
-        return previous.checkpoint
+        if checkpoint is not None:
+            log(f"resuming {framework} from {checkpoint}")
+            if not self._is_own_resume or _is_other_checkpoint(requested, checkpoint):
+                self._injected = checkpoint
+        return checkpoint
 
     @contextmanager
     def loading(self, *loaders: str) -> Iterator[None]:
@@ -636,7 +637,7 @@ class CheckpointEvents:
         return save is not None and (save.scope is not Scope.FILES or self._job_step != self._step_at_last_save)
 
     def _list_checkpoint_directories(self) -> list[str]:
-        stage_directories = (stage.directory for stage in self._observations.stages)
+        stage_directories = records.list_stage_directories(self._observations.stages)
         directories = (os.environ.get(records.DIRECTORY_ENV), *stage_directories, *self._observations.directories)
         return [_resolve(directory) for directory in directories if directory]
 

@@ -108,9 +108,14 @@ class NewStage:
             self.stage = replace(self.stage, offset=offset)
             return
         self._has_twin = self._has_twin or f"repeated/{previous.identity}" in briefing.marks
-        if has_generated_directory and previous.directory and not self._has_twin:
-            directory = previous.directory
-        self.stage = replace(self.stage, identity=previous.identity, offset=previous.offset, directory=directory)
+        self.stage = replace(self.stage, identity=previous.identity, offset=previous.offset)
+
+    def return_to_directory(self) -> None:
+        """Continue in the previous stage's directory, if only a timestamp or a generated name is new."""
+        earlier = self.previous.directory if self.previous else None
+        if earlier and earlier != self.stage.directory and self._location in (None, records.mask_timestamps(earlier)):
+            named = None if self._location is None else self.stage.directory
+            self.stage = replace(self.stage, directory=earlier, named_directory=named)
 
     def _find_previous_stage(self, requested: str) -> TrainingStage | None:
         restored = self._briefing.stages

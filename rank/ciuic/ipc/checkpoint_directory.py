@@ -62,6 +62,8 @@ class TrainingStage:
     """Identifies the job, its spec and its size. With the same origin, other settings are the script's own choice."""
     defect: Finding | None = None
     """The `Save.defect` of the checkpoint."""
+    named_directory: str | None = None
+    """The script's directory in this attempt, if the stage has returned to an earlier one. It may receive outputs."""
 
 
 @dataclass(frozen=True)
@@ -214,6 +216,11 @@ class Briefing:
     """The working directory, if it is mirrored. A save in it is protected even without a checkpoint directory."""
     persistent_paths: tuple[str, ...] = ()
     """See `AgentConfig.persistent_paths`."""
+
+
+def list_stage_directories(stages: Iterable[TrainingStage]) -> list[str]:
+    """Return the directories in which the stages write. The one that receives the newest checkpoints is last."""
+    return [directory for stage in stages for directory in (stage.named_directory, stage.directory) if directory]
 
 
 def find_loaded_steps(loaded: Iterable[str], saved_steps: Mapping[str, int]) -> list[int]:

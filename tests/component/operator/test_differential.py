@@ -132,3 +132,9 @@ def test_kill_in_the_second_epoch_is_resumed(get_comparison: Compare, program: P
 def test_restart_is_warm(get_comparison: Compare, program: Program) -> None:
     """After a cold start, these programs could not show a value that a parent has kept."""
     assert '"kind": "Warm"' in get_comparison(program).killed.ours.log
+
+
+@for_programs("lightning_dated")
+def test_output_in_a_newly_dated_directory_is_stored(get_comparison: Compare, program: Program) -> None:
+    ours = get_comparison(program).killed.ours
+    assert any(b"the final report" in content for content in ours.stored.values()), ours.log

@@ -244,6 +244,7 @@ CURRENT_PROGRAMS = (
     describe_framework_program("lightning_epochs", "13", packages="lightning"),
     describe_framework_program("accelerate_state", "29", varying=("llama3-state/*",), can_gain=False),
     describe_framework_program("lightning_export", "85", packages="lightning", varying=LIGHTNING_FILES),
+    describe_framework_program("lightning_dated", "20", packages="lightning"),
     describe_ranking_program("lightning_best", "20"),
     describe_ranking_program("lightning_stopped", "test"),
     describe_ranking_program(
@@ -272,6 +273,7 @@ CURRENT_PROGRAMS = (
         stored_step=10,
         **LOST_DISK,
     ),
+    describe_framework_program("trainer_dated", "20"),
     describe_framework_program("trainer_encoder", "37", extra_restarts=3),
     describe_framework_program("trainer_epochs", "14"),
     describe_framework_program("trainer_experts", "25"),
@@ -286,7 +288,14 @@ CURRENT_PROGRAMS = (
 )
 
 NEEDS_NEWER_LIBRARIES = {
-    "torch21": ("lightning_last_batch", "trainer_experts", "trainer_patience", "trainer_reference", "trainer_stopped"),
+    "torch21": (
+        "lightning_last_batch",
+        "trainer_dated",
+        "trainer_experts",
+        "trainer_patience",
+        "trainer_reference",
+        "trainer_stopped",
+    ),
     "torch26": ("lightning_last_batch", "trainer_experts", "trainer_reference"),
 }
 LOSES_ORDER_ON_TORCH21 = ("trainer_epochs", "trainer_nightly", "trainer_nightly_on_volume", "trainer_split")

@@ -218,11 +218,14 @@ def describe_results(run: Run, colleague: Colleague) -> dict[str, str]:
         name = str(path.relative_to(run.volume))
         if name in colleague.files or f"/{STATE_PREFIX}" in f"/{name}" or name.startswith(UPLOADS_DIRECTORY):
             continue
+        pattern = next((pattern for pattern in run.program.varying if fnmatch(name, pattern)), None)
+        if pattern and path.is_symlink() and path.exists():
+            continue  # Its name may vary, and its target is counted.
         if path.is_symlink():
             results[name] = f"a link to {os.readlink(path)}"  # noqa: PTH115
         elif path.is_dir():
             continue
-        elif pattern := next((pattern for pattern in run.program.varying if fnmatch(name, pattern)), None):
+        elif pattern:
             counts[pattern] += 1
         else:
             content = path.read_bytes()

@@ -152,14 +152,26 @@ def test_directory_may_differ_only_in_a_timestamp(script: Script, before: str, a
 def test_stage_in_another_directory_resumes_if_it_asks_for_the_checkpoint(script: Script) -> None:
     script.train("first", finishes=False)
     script.restart()
-    assert script.train("second", requested=script.base / "first/10") == ("first", 10)
+    resumed = script.train("second", finishes=False, requested=script.base / "first/10", can_change_directory=True)
+    assert resumed == ("first", 10) and script.events.stage_directory == str(script.base / "second")
 
 
-def test_generated_directory_is_replaced_by_the_earlier_one(script: Script) -> None:
-    script.train("version_0", finishes=False, has_generated_directory=True)
+@pytest.mark.parametrize("is_resumed", [True, False])
+@pytest.mark.parametrize("name", ["version_{}", "runs/2026-12-25_09-30-0{}/checkpoints"])
+def test_only_a_resumed_stage_returns_to_its_earlier_directory(script: Script, name: str, is_resumed: bool) -> None:
+    options = {"has_generated_directory": name.startswith("version"), "can_change_directory": True}
+    for start in range(3):
+        script.train(name.format(start), 0, finishes=False, has_whole_state=lambda _: is_resumed, **options)
+        assert script.events.stage_directory == str(script.base / name.format(0 if is_resumed else start))
+        script.restart()
+
+
+def test_outputs_in_the_newly_named_directory_are_still_protected(script: Script) -> None:
+    script.train("1798191000", finishes=False)
     script.restart()
-    assert script.train("version_1", finishes=False, has_generated_directory=True) == ("version_0", 10)
-    assert script.events.stage_directory == str(script.base / "version_0")
+    script.train("1798191999", can_change_directory=True)
+    script.events.report_written(script.base / "1798191999/model.pt")
+    assert script.read()["written"] == [str(script.base / "1798191999/model.pt")]
 
 
 def list_causes(script: Script) -> list[str]:

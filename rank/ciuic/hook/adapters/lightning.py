@@ -14,6 +14,7 @@ is turned off for it. The script's own checkpoints are written and loaded unchan
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping
@@ -22,12 +23,12 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ciuic.ipc.checkpoint_directory import Scope
+from ciuic.ipc.checkpoint_directory import Scope, mask_timestamps
 from ciuic.ipc.progress import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
-from ..patching import before_call, get_argument, guarded, passing_errors, replace_argument, wrap
+from ..patching import before_call, get_argument, guarded, log, passing_errors, replace_argument, wrap
 from ..saves.save_hooks import list_methods, list_state_hooks
 from ..saves.save_requests import Saver, save_requests
 from ..training_stages import CauseAndRemedy
@@ -62,6 +63,8 @@ class _Session:
         self._written: list[_File] = []
         self._with_generated_directory: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         """The callbacks whose directory Lightning names after the logger's version, which is new after each start."""
+        self._earlier_directories: dict[Path, Path] = {}
+        """The directory that a resumed callback uses instead of each one that the script has named."""
         self._loop: _Loop | None = None
 
     # --- Stages ---
@@ -72,6 +75,7 @@ class _Session:
             with checkpoints.loading(*_LOADERS):
                 result = original(trainer, *args, **kwargs)
             if self._has_stage and not was_running:
+                self._link_checkpoints()
                 checkpoints.end_stage()
             return result
         finally:
@@ -104,8 +108,10 @@ class _Session:
             return original(connector)
         for callback in trainer.checkpoint_callbacks:
             saved = connector._loaded_checkpoint.get("callbacks", {}).get(callback.state_key, {}).get("dirpath")
-            if saved and Path(saved).resolve() == Path(callback.dirpath).resolve():
-                callback.dirpath = saved  # Lightning compares the two as text.
+            if saved and mask_timestamps(os.path.realpath(saved)) == mask_timestamps(
+                os.path.realpath(callback.dirpath)
+            ):
+                self._redirect(callback, saved)  # Lightning compares the two as text.
         was_stopped = _has_stopped_early(trainer)  # An earlier stage may have used the same callback.
         result = original(connector)
         if _has_stopped_early(trainer) and not was_stopped:
@@ -126,7 +132,6 @@ class _Session:
         if trainer.state.fn != "fit" or self._has_stage or _is_tuning(trainer):
             return None
         callback = _choose_callback(trainer)
-        is_generated = id(callback) in self._with_generated_directory
         model = trainer.lightning_module
         self._has_stage = True
         self._loop = _Loop(trainer, callback, self.reports_saves)
@@ -144,27 +149,41 @@ class _Session:
             [type(model).__name__, [parameter.requires_grad for parameter in model.parameters()]],
             requested=requested,
             reports_saves=self.reports_saves and callback is not None,
-            has_generated_directory=is_generated,
+            has_generated_directory=id(callback) in self._with_generated_directory,
+            can_change_directory=True,
             has_whole_state=has_whole_state,
         )
         if callback is None:
             checkpoints.warn(
                 _NO_CALLBACK, "Add one without save_weights_only, unless the script saves and loads checkpoints itself."
             )
-        elif is_generated:
-            self._continue_in_directory(trainer, callback.dirpath, checkpoints.stage_directory)
+        elif (directory := checkpoints.stage_directory) and directory != os.path.realpath(callback.dirpath):
+            named = callback.dirpath
+            for other in trainer.checkpoint_callbacks:
+                if getattr(other, "dirpath", None) == named:
+                    self._redirect(other, directory)
         return checkpoint
 
-    @staticmethod
-    def _continue_in_directory(trainer: Any, generated: str, directory: str | None) -> None:
+    def _redirect(self, callback: Any, directory: str) -> None:
         """Keep saving where the earlier attempt did.
 
         Elsewhere, a callback forgets its best checkpoints and deletes none.
         """
-        if directory is not None and Path(generated).resolve() != Path(directory):
-            for callback in trainer.checkpoint_callbacks:
-                if getattr(callback, "dirpath", None) == generated:
-                    callback.dirpath = directory
+        named = Path(callback.dirpath).resolve()
+        earlier = Path(directory).resolve()
+        if named != earlier and _is_local(directory) and id(callback) not in self._with_generated_directory:
+            log(f"{NAME} continues to save in {earlier} instead of {named}")
+            self._earlier_directories[named] = earlier
+        callback.dirpath = directory
+
+    def _link_checkpoints(self) -> None:
+        """Let the script find files such as `last.ckpt` in the directories that it has named."""
+        while self._earlier_directories:
+            named, earlier = self._earlier_directories.popitem()
+            for path in earlier.glob("*.ckpt"):
+                with suppress(OSError):  # Another rank was first, or the volume has no links.
+                    named.mkdir(parents=True, exist_ok=True)
+                    (named / path.name).symlink_to(os.path.relpath(path, named))
 
     # --- Saves ---
 
