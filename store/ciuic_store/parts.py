@@ -195,6 +195,8 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """Whether the save was seen to finish. Otherwise its files had merely stopped changing."""
     saved_step: int | None = None
     """The real step, or a lower bound of it, if the script or its framework has reported steps."""
+    observed_step: int | None = None
+    """The step that the hook had counted at the save. The number in the save's name may differ from it."""
     script_step: int | None = None
     """The step within its stage. Without it, `checkpoint.step` only counts saves."""
     excess_steps: int = 0

@@ -181,7 +181,7 @@ class Attempt:
             self._watching.start()
             if self._coordinator is not None:
                 self._coordinating.start()
-            if self._loaded is not None and self._loaded.is_reported:
+            if self._loaded is not None and (self._loaded.is_reported or self._loaded.part.observed_step):
                 Worker("next batches", self._read_next_batches).start()
             if self.ranges is not None:
                 Worker("restored files", lambda: self._serve_ranges(directory)).start()

@@ -97,7 +97,8 @@ class Journal(msgspec.Struct, kw_only=True):
     """The batches that followed the last saves of each attempt."""
 
     def list_next_batches(self, part: CheckpointPart) -> tuple[BatchDigest, ...]:
-        return tuple(batch for batch in self.batches.get(part.checkpoint.attempt, ()) if batch.step == part.saved_step)
+        step = part.observed_step or part.saved_step
+        return tuple(batch for batch in self.batches.get(part.checkpoint.attempt, ()) if batch.step == step)
 
 
 class Disk:

@@ -15,12 +15,22 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ciuic.ipc import processes
-from ciuic.ipc.checkpoint_directory import Digest, Observations, Save, Scope, TrainingStage, list_stage_directories
+from ciuic.ipc.checkpoint_directory import (
+    BatchDigest,
+    Digest,
+    Observations,
+    Save,
+    Scope,
+    TrainingStage,
+    list_stage_directories,
+)
 from ciuic.ipc.processes import ProcessRecord
 from ciuic.ipc.progress import Progress, ProgressReader, Source
 from ciuic.system import procfs
 from ciuic_agent.ranks.ray_cluster import ClusterProgress, has_ray_node
 from ciuic_agent.saves.tracker import Access
+
+MAX_POD_BATCHES = 1024
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,6 +50,7 @@ class Activity:
     saves: tuple[Save, ...] = ()
     """The last save of each process."""
     digests: tuple[tuple[Save, Digest], ...] = ()
+    batches: tuple[BatchDigest, ...] = ()
     reporters: int = 1
     reports_saves: bool = False
     stages: tuple[TrainingStage, ...] = ()
@@ -173,6 +184,7 @@ class ProcessObserver:
             if (save := record.save) is not None:
                 observed_step = save.observed_step and origin + save.observed_step
                 saves.append((replace(save, observed_step=observed_step), record.digest))
+        batches = [batch for record in self.observations for batch in record.batches][-MAX_POD_BATCHES:]
         reporting = [record for record in latest if record.reports_saves]
         is_stage_running = any(record.stage_is_running for record in latest)
         has_own_loop = not is_stage_running and self._has_own_loop([save for save, _ in saves])
@@ -186,6 +198,7 @@ class ProcessObserver:
             is_saving=any(record.checkpoints.is_saving_state and record not in waiting for record in running),
             saves=tuple(save for save, _ in saves),
             digests=tuple((save, digest) for save, digest in saves if digest),
+            batches=tuple(replace(batch, step=origin + batch.step) for batch in batches),
             reporters=self._ranks_per_node,
             reports_saves=bool(reporting) and not has_own_loop,
             stages=tuple(self.list_stages()),

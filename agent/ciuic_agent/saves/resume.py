@@ -26,7 +26,6 @@ from ciuic_store.parts import NO_STEP, read_version
 from ciuic_store.redaction import redact
 
 MAX_SAVED_STEPS = 4096
-MAX_POD_BATCHES = 1024
 ERROR_CHARACTERS = 300
 
 
@@ -35,17 +34,12 @@ def limit_digests(digests: Iterable[Digest]) -> tuple[Digest, ...]:
     return tuple(by_rank[key] for key in sorted(by_rank, reverse=True))[: 2 * MAX_DIGESTS]
 
 
-def list_batches(observations: Iterable[Observations]) -> tuple[BatchDigest, ...]:
-    return tuple(batch for record in observations for batch in record.batches)[-MAX_POD_BATCHES:]
-
-
 def compare_batches(saved: Iterable[BatchDigest], current: Iterable[BatchDigest]) -> bool | None:
-    """Return whether each rank has got the same batch again, or None if none has a digest of the same step and world
-    size."""
-    checksums = {(batch.step, batch.rank, batch.world_size): batch.checksum for batch in saved}
+    """Return whether each rank has resumed with the batch that followed the save, or None if none can be compared."""
+    checksums = {(batch.rank, batch.world_size): batch.checksum for batch in saved}
     results = []
     for batch in current:
-        expected = checksums.pop((batch.step, batch.rank, batch.world_size), None)
+        expected = checksums.pop((batch.rank, batch.world_size), None) if batch.follows_resume else None
         if expected is not None:
             results.append(batch.checksum == expected)
     return all(results) if results else None
@@ -123,6 +117,9 @@ class ResumeObserver:
         if not first_steps and not plan.is_reported:
             first_steps = self._read_explicit_steps(processes.progress, has_loaded=has_loaded)
 
+        batches = [batch for record in processes.observations for batch in record.batches]
+        if plan.is_reported:  # Other stages resume from their own checkpoints.
+            batches = [batch for batch in batches if batch.step == plan.part.saved_step]
         worst = find_worst_comparison(processes.observations)
         load_failure = find_load_failure(processes.observations)
         if worst is not None and worst.is_fatal:
@@ -141,7 +138,7 @@ class ResumeObserver:
             state=worst.verdict if worst else None,
             state_cause=worst.cause if worst else "",
             defect=self._find_defect(processes.observations),
-            is_batch_equal=compare_batches(self.next_batches, list_batches(processes.observations)),
+            is_batch_equal=compare_batches(self.next_batches, batches),
         )
 
     def _find_defect(self, observations: Sequence[Observations]) -> Finding | None:

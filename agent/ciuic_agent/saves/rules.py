@@ -121,6 +121,7 @@ class CompleteSave(msgspec.Struct, frozen=True, kw_only=True):
     step: int | None = None
     saved_step: int | None = None
     """See `CheckpointPart.saved_step`."""
+    observed_step: int | None = None
 
 
 def select_report(saves: Sequence[Save], reporters: int) -> Save | None:
@@ -256,6 +257,7 @@ def _describe(views: Sequence[View], kind: SaveKind, reason: str, report: Save |
         defect=report.defect if report else None,
         step=step,
         saved_step=saved_step,
+        observed_step=report.observed_step if report else None,
     )
 
 

@@ -25,7 +25,6 @@ from ciuic_agent.saves.patterns import Declarations, find_container, is_within_a
 from ciuic_agent.saves.plan import RestorePlan
 from ciuic_agent.saves.processes import Activity, ProcessObserver
 from ciuic_agent.saves.restore import remove_empty_directories
-from ciuic_agent.saves.resume import list_batches
 from ciuic_agent.saves.rules import Offer, View
 from ciuic_agent.saves.staging import StagingArea
 from ciuic_agent.saves.tracker import Scan, Tracker
@@ -137,7 +136,7 @@ class Watcher:
                 self.candidate = None
             self._scan(processes, is_forced=orders.is_final)
             self._mirror_deletions(orders)
-            self._record_batches(processes)
+            self._record_batches()
             self._staging.make_room()
             self._disk.store_journal()
 
@@ -326,10 +325,10 @@ class Watcher:
         journal.has_unfinished_save = activity.is_saving_state or bool(saves)
         journal.left = None if self.ending is None else self._disk.list_below(*journal.unfinished)
 
-    def _record_batches(self, processes: ProcessObserver) -> None:
+    def _record_batches(self) -> None:
         """Keep the digests of the batches after this attempt's saves. They are known only once the save is complete."""
         batches = self._disk.journal.batches
-        if reported := list_batches(processes.observations):
+        if reported := self.activity.batches:
             older = list(batches.items())[1 - MAX_ATTEMPTS_WITH_BATCHES :]
             self._disk.journal.batches = {**dict(older), self.attempt: reported}
 
@@ -516,6 +515,7 @@ class Watcher:
             stages=tuple(candidate.stages.values()),
             is_confirmed=save.is_confirmed,
             saved_step=save.saved_step,
+            observed_step=save.observed_step,
             script_step=None if save.step is None else save.step - offset,
             excess_steps=proposal.excess_steps,
             digests=candidate.digests,

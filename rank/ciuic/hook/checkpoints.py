@@ -110,7 +110,7 @@ class CheckpointEvents:
         self.resume_obstacle: CauseAndRemedy | None = None
         """The cause and the remedy if no checkpoint of the running stage will be loaded for it."""
         self._step_at_last_save = 0
-        self._awaits_batch = False
+        self._batch_follows_save = self._batch_follows_resume = False
         self._inexact_setting: CauseAndRemedy | None = None
         self._is_own_resume = False
         """Whether the script has itself asked for a checkpoint."""
@@ -355,7 +355,7 @@ class CheckpointEvents:
         pending_files.wait_for_own_save()
         training_stages.add_finished_stage(replace(stage, step=max(stage.offset, self._job_step)))
         self._wait_until_save_is_secured()
-        self._is_loading = False
+        self._is_loading = self._batch_follows_save = self._batch_follows_resume = False
         self._update(stage_is_running=False, marks=self._add_marks(f"finished/{stage.identity}"))
         self._forget_state()
         Fact.REPORTING_STAGE.clear(get_attempt_dir())
@@ -409,7 +409,10 @@ class CheckpointEvents:
     def report_first_step(self, job_step: int) -> None:
         """Record the real step at which the framework begins to train. The heartbeats call this."""
         self._job_step = job_step
-        self._awaits_batch = has_resumed = job_step > self.to_job_step(0)
+        has_resumed = job_step > self.to_job_step(0)
+        if self.has_stage:
+            self._batch_follows_save = False
+            self._batch_follows_resume = has_resumed
         if self._stage is not None and self._refusal is not None and not has_resumed:
             self._add_finding(Finding(*self._refusal, affects_resume=True))
         first_steps = self._observations.first_steps
@@ -460,7 +463,7 @@ class CheckpointEvents:
     @guarded
     def read_state(self, content: object = None) -> None:
         """Take the digest for a save that begins. `content` is what the save writes, if that is known."""
-        self._awaits_batch = True
+        self._batch_follows_save = True
         rank, world_size = _read_rank()
         ranks_per_digest = math.ceil(world_size / records.MAX_DIGESTS)
         if rank % ranks_per_digest == 0:
@@ -479,10 +482,12 @@ class CheckpointEvents:
         Args:
             batch: Tensors or text, in any nesting of mappings, lists, tuples and dataclasses.
         """
-        is_awaited = self._awaits_batch
-        self._awaits_batch = False
+        follows_resume = self._batch_follows_resume
+        is_awaited = follows_resume or self._batch_follows_save
+        self._batch_follows_save = self._batch_follows_resume = False
         if is_awaited and (checksum := batch_digest.compute_checksum(batch)) is not None:
-            first, *later = *self._observations.batches, records.BatchDigest(self._job_step, *_read_rank(), checksum)
+            digest = records.BatchDigest(self._job_step, *_read_rank(), checksum, follows_resume)
+            first, *later = *self._observations.batches, digest
             self._update(batches=(first, *later[-records.MAX_BATCHES :]))
 
     # --- Saves ---
@@ -815,6 +820,8 @@ class CheckpointEvents:
         path = _resolve(path)
         if path not in loaded and (self._is_watched(path) or self.is_restored(path)):
             self._update(loaded=(*loaded, path))
+            if not self.has_stage and not self._has_stepped:
+                self._batch_follows_resume = self._list_loaded_steps() == [self._briefing.step]
 
     @property
     def has_loaded(self) -> bool:

@@ -127,6 +127,8 @@ class BatchDigest:
     rank: int
     world_size: int
     checksum: int
+    follows_resume: bool = False
+    """Whether it is the first batch after a resume. A counted step cannot show that."""
 
 
 @dataclass(frozen=True)

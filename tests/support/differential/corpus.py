@@ -243,6 +243,10 @@ CURRENT_PROGRAMS = (
     # Frameworks.
     describe_framework_program("lightning_epochs", "13", packages="lightning"),
     describe_framework_program("accelerate_state", "29", varying=("llama3-state/*",), can_gain=False),
+    describe_framework_program("accelerate_loader", "26", can_gain=False),
+    describe_framework_program(
+        "accelerate_shuffle", "26", script="accelerate_loader.py --shuffle", warning="A new shuffle within an epoch"
+    ),
     describe_framework_program("lightning_export", "85", packages="lightning", varying=LIGHTNING_FILES),
     describe_framework_program("lightning_dated", "20", packages="lightning"),
     describe_ranking_program("lightning_best", "20"),

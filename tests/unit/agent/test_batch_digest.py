@@ -28,8 +28,9 @@ def test_text_counts_without_tensors_and_an_iterator_is_not_read() -> None:
     assert compute_checksum(batches) is None and list(batches) == ["a"]
 
 
-def test_only_batches_of_the_same_step_rank_and_world_size_are_compared() -> None:
+def test_only_the_first_batches_of_the_same_rank_and_world_size_are_compared() -> None:
     saved = [BatchDigest(10, 0, 2, 7), BatchDigest(10, 1, 2, 8)]
-    assert compare_batches(saved, [*saved, BatchDigest(20, 0, 2, 9)]) is True
-    assert compare_batches(saved, [saved[0], BatchDigest(10, 1, 2, 7)]) is False
-    assert compare_batches(saved, [BatchDigest(10, 0, 4, 9)]) is None
+    first = BatchDigest(0, 0, 2, 7, follows_resume=True)
+    assert compare_batches(saved, [first, BatchDigest(10, 1, 2, 9)]) is True
+    assert compare_batches(saved, [first, BatchDigest(0, 1, 2, 7, follows_resume=True)]) is False
+    assert compare_batches(saved, [BatchDigest(10, 0, 4, 9, follows_resume=True)]) is None

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from ciuic.ipc.checkpoint_directory import BatchDigest, Observations, Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import BatchDigest, Scope, TrainingStage
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.peers import transfer
 from ciuic_agent.peers.group import PodGroup
@@ -645,7 +645,7 @@ def test_new_pod_finds_the_batch_that_followed_a_committed_save(tmp_path: Path, 
         job.script.write("checkpoint-10/model")
     job.wait()
     assert job.list_steps() == [10]
-    job.script.observations = [Observations(batches=(BatchDigest(5, 0, 1, 6), batch))]
+    job.script.report(batches=(BatchDigest(5, 0, 1, 6), batch))
     job.step(11)
     if not keeps_disk:
         job.update_mirror()

@@ -93,10 +93,15 @@ def find_difference(evidence: Sequence[ResumeEvidence]) -> Notice | None:
     if any(pod.is_batch_equal is False for pod in evidence):
         cause = (
             "The first batch after the resume differs from the one that followed checkpoint"
-            f" {evidence[0].checkpoint.step}. The cause is random augmentation or a new shuffle, which is harmless, or"
-            " changed data, such as a new test split."
+            f" {evidence[0].checkpoint.step}. Either the script does not restore the state of its shuffle or random"
+            " augmentation, or its data has changed. A new shuffle within an epoch repeats some samples and skips"
+            " others."
         )
-        remedy = "Check that each start gives the same data and splits, for example by setting their seeds."
+        remedy = (
+            "Check that each start gives the same data and splits. New augmentation, or a new shuffle between epochs,"
+            " is harmless. To resume within an epoch, derive the order from the epoch's number, as a sampler with"
+            " set_epoch does."
+        )
         return Notice(cause, remedy=remedy, findings=(OTHER_BATCH,))
     return None
 

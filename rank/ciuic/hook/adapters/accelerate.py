@@ -1,4 +1,4 @@
-"""Observes Accelerate's `save_state`, `load_state` and loss.
+"""Observes Accelerate's `save_state`, `load_state`, loaders and loss.
 
 The script owns the loop. Accelerate has no step number, so steps are counted, and the script calls `load_state` itself.
 """
@@ -9,7 +9,8 @@ import builtins
 import io
 import os
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
@@ -29,6 +30,8 @@ from .saving import replacing
 NAME = "Accelerate"
 
 _companion_watch = ExitStack()
+_unused_batches: dict[object, object] = {}
+"""The batch that each running iteration has yielded since the last backward pass, the newest one last."""
 
 
 def _find_save_path(accelerator: Any, requested: Any) -> Path | None:
@@ -87,11 +90,30 @@ def _load_state(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> A
     return result
 
 
+def _iterate(original: Callable[..., Any], loader: Any, /) -> Any:
+    return original(loader) if checkpoints.has_stage or is_compiling() else _follow_batches(original(loader))
+
+
+def _follow_batches(batches: Iterator[object]) -> Iterator[object]:
+    """Remember the current batch. Only a backward pass shows that it is neither skipped nor part of an evaluation."""
+    iteration = object()
+    try:
+        for batch in batches:
+            if threading.current_thread() is threading.main_thread():  # Another thread reads ahead by any amount.
+                _unused_batches[iteration] = batch
+            yield batch
+            _unused_batches.pop(iteration, None)
+    finally:
+        _unused_batches.pop(iteration, None)
+
+
 def _backward(original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:
     if not is_compiling():
         _companion_watch.close()
         if not checkpoints.has_stage:  # A trainer above Accelerate reports the mean over all ranks, which is better.
             pytorch.sample_loss(get_argument(args, kwargs, 0, "loss"))
+            checkpoints.consume_batch(_unused_batches.popitem()[1] if _unused_batches else None)
+            _unused_batches.clear()
     return original(accelerator, *args, **kwargs)
 
 
@@ -108,6 +130,11 @@ def _attach(module: Any) -> None:
     heartbeats.report_as_phase(accelerator, "load_state", Phase.RESTORE)
 
 
+def _attach_loaders(module: Any) -> None:
+    for name in ("DataLoaderShard", "DataLoaderDispatcher"):
+        wrap(getattr(module, name, None), "__iter__", _iterate)
+
+
 def _read_default_timeout() -> timedelta:
     """Return the default timeout of process groups, which depends on the version."""
     timeout: timedelta = sys.modules["accelerate"].InitProcessGroupKwargs().timeout
@@ -116,7 +143,7 @@ def _read_default_timeout() -> timedelta:
 
 ADAPTER = BuiltInAdapter(
     "accelerate",
-    {"accelerate.accelerator": _attach},
+    {"accelerate.accelerator": _attach, "accelerate.data_loader": _attach_loaders},
     {"accelerate": "0.27"},
     private_files=r"(^|/)(random_states_\d+\.pkl|(pytorch_model_fsdp(_\d+)?|optimizer_\d+)_rank\d+\.bin)$",
     group_timeouts={"accelerate": _read_default_timeout},
