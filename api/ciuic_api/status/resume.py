@@ -58,6 +58,14 @@ class ResumeResult(Schema):
     """The observation that the outcome is based on. The failure history omits it for Verified and Loaded."""
     step: int | None = None
     """The step from which training continued. Absent if it was not observed."""
+    is_data_compared: bool | None = None
+    """For Verified, whether the first batch was also compared with the one that followed the save."""
+
+    def describe_outcome(self) -> str:
+        """Return the outcome for a view that omits the cause."""
+        if self.outcome is not ResumeOutcome.VERIFIED:
+            return self.outcome
+        return f"{self.outcome} (data {'compared' if self.is_data_compared else 'not compared'})"
 
 
 class ResumeStatus(ResumeResult):

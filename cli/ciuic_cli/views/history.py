@@ -146,7 +146,7 @@ def _format_recovery(entry: Failure, job: JobSummary) -> str:
     elif entry.restored is not None:
         parts.append(f"restored {entry.restored.step} ({str(entry.tier).lower()})")
         if entry.resume is not None:
-            parts.append(entry.resume.outcome.lower())
+            parts.append(entry.resume.describe_outcome().lower())
     elif not job.capabilities.has_managed_loop and entry.stages.restore is not None:
         parts.append("script restarted")
     elif entry.tier:

@@ -42,8 +42,9 @@ class ProgressReporter:
                 and resume.attempt == job.attempt >= self._first_attempt
                 and resume.outcome in CONTINUED
             ):
-                texts[f"resume {resume.attempt}"] = (
-                    f"Resumed from checkpoint {resume.checkpoint.step}: {resume.outcome}."
+                outcome = resume.describe_outcome()  # It changes if the comparison of the data arrives later.
+                texts[f"resume {resume.attempt} {outcome}"] = (
+                    f"Resumed from checkpoint {resume.checkpoint.step}: {outcome}."
                 )
         elif job.state == State.RUNNING:
             texts[job.state] = f"Running on {format_count(job.nodes, 'pod')}."

@@ -8,6 +8,7 @@ import pytest
 from ciuic_api.status.job import RECENT_FAILURES
 from ciuic_cli.common.console import create_console
 from ciuic_cli.views.history import format_ettr, format_totals, render_history
+from ciuic_cli.views.progress import ProgressReporter
 from deepseekjob.cluster.job_summary import summarize_job
 from tests.unit.cli.recordings import NAMES, load_recording, load_summary, update_status
 from tests.unit.cli.rendering import render
@@ -155,3 +156,18 @@ def test_restart_is_described_only_if_there_was_something_to_resume(step: int) -
     status = render(load_summary("running", None, attempt=3, failureHistory=history, **restart))
     for text in (status, "\n".join(render_lines(failureHistory=history))):
         assert ("No parent." in text, "No checkpoint." in text) == (bool(step), bool(step))
+
+
+@pytest.mark.parametrize(("is_compared", "text"), [(True, "(data compared)"), (False, "(data not compared)")])
+def test_history_and_local_run_say_whether_the_data_was_compared(is_compared: bool, text: str) -> None:
+    job = copy.deepcopy(load_recording("running")["job"])
+    job["spec"]["command"] = ["python", "own.py"]
+    resume = {"attempt": 1, "outcome": "Verified", "isDataCompared": is_compared}
+    job["status"]["failureHistory"] = [RECOVERED | {"resume": resume}]
+    job["status"]["resume"] = resume | {"checkpoint": RECOVERED["restored"]}
+    summary = summarize_job(job, [])
+    screen = create_console(width=160, color_system=None)
+    with screen.capture() as capture:
+        screen.print(render_history(summary), crop=False)
+    assert f"verified {text}" in capture.get()
+    assert f"Verified {text}" in str(ProgressReporter("", shows_states=False).describe_changes(summary))

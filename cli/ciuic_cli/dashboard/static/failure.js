@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { MISSING, ago, dateTime, duration, explain, integer, ranges, t } from "./format.js";
-import { OUTCOME_TONES, card, empty, formatRemedy, jobLink, pill, recordsNotice, stackedBar, stat, suggestion, sum } from "./widgets.js";
+import { OUTCOME_TONES, card, empty, formatRemedy, formatResume, jobLink, pill, recordsNotice, stackedBar, stat, suggestion, sum } from "./widgets.js";
 
 const LIBRARY_FRAME = /^(torch|deepspeed|transformers|accelerate|distributed|nn|runtime|autograd|lib|python3[.\d]*|site-packages|<frozen)\b/;
 
@@ -52,7 +52,7 @@ function renderStats({ incident }) {
     stat(t("when"), dateTime(incident.time), ago(incident.time)),
     stat(t("downtime"), incident.outcome === "recovered" ? duration(sum(Object.values(stages))) : MISSING, "detect" in stages && t("detectedIn", { time: duration(stages.detect + (stages.decide ?? 0)) })),
     stat(t("lostSteps"), integer(incident.lost_steps), incident.step != null && t("failedAtStep", { step: integer(incident.step) })),
-    stat(t("resumedFrom"), resumed == null ? MISSING : t("atStep", { step: integer(resumed) }), [tier && t(`tier.${tier}`), resume && h("div", { title: resume.cause }, t(`resume.${resume.outcome}`))]),
+    stat(t("resumedFrom"), resumed == null ? MISSING : t("atStep", { step: integer(resumed) }), [tier && t(`tier.${tier}`), resume && h("div", { title: resume.cause }, formatResume(resume))]),
   );
 }
 

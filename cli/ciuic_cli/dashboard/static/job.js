@@ -8,7 +8,7 @@ import { renderRanks } from "./ranks.js";
 import { state } from "./state.js";
 import {
   OUTCOME_TONES, card, empty, formatLocation, formatRemedy, isActive, isStalled, jobLink, jobTone, listWarnings, pill, progressBar,
-  formatStep, pageLink, recordsNotice, renderRunFacts, stackedBar, stat, statePill, suggestion, sum, table,
+  formatResume, formatStep, pageLink, recordsNotice, renderRunFacts, stackedBar, stat, statePill, suggestion, sum, table,
 } from "./widgets.js";
 
 const LOST_TIME_CAUSES = ["startup", "detection", "replacement", "restart", "repeated", "other", "ongoing"];
@@ -114,7 +114,7 @@ export function renderJob(data) {
     job.data.join(", "),
     t("shape", { count: job.nodes, ranks: t("rankCount", { count: integer(job.nodes * job.ranks_per_node) }) }),
     job.attempt > 0 && t("attempt", job),
-    job.resume?.attempt === job.attempt && t(`resume.${job.resume.outcome}`),
+    job.resume?.attempt === job.attempt && formatResume(job.resume),
     job.started && t(job.completion_time ? "took" : "startedAgo", { time: duration(runtime) }),
     !job.watchdog && t("watchdogOff"),
   ];

@@ -91,6 +91,11 @@ export function formatRemedy({ reason, remedy }) {
   return remedy === general.en ? general[state.language] : `${general[state.language]} ${remedy}`;
 }
 
+/** The job's summary has snake_case names, but an incident has those of the API. */
+export function formatResume(resume) {
+  return resume.is_data_compared || resume.isDataCompared ? t("verifiedWithData") : t(`resume.${resume.outcome}`);
+}
+
 export function formatStep(job) {
   if (!job.step && !job.total_steps) return MISSING;
   return job.approximate_step ? h("abbr", { title: t("approximateStep") }, `~${integer(job.step)}`) : integer(job.step);

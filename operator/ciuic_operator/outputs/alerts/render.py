@@ -74,12 +74,13 @@ APPROXIMATE = Text("{} The step numbers are approximate.", "{}步数为估算值
 RESUME = Text("Resume", "续训校验")
 RESUME_OUTCOMES = {
     ResumeOutcome.PENDING: Text("Not verified yet.", "尚未验证。"),
-    ResumeOutcome.VERIFIED: Text("Verified.", "已验证。"),
+    ResumeOutcome.VERIFIED: Text("Verified (data not compared).", "已验证（未比对数据）。"),
     ResumeOutcome.LOADED: Text("Loaded, but not verified.", "已加载，但未验证。"),
     ResumeOutcome.MISMATCH: Text("The state differs from the saved one.", "状态与保存时不一致。"),
     ResumeOutcome.UNVERIFIED: Text("Unverified.", "无法验证。"),
     ResumeOutcome.FAILED: Text("Failed.", "失败。"),
 }
+VERIFIED_WITH_DATA = Text("Verified (data compared).", "已验证（已比对数据）。")
 DIAGNOSTICS = Text("Diagnostics", "诊断信息")
 REMEDY = Text("Remedy", "处理建议")
 NEXT = Text("Next step", "下一步")
@@ -157,7 +158,8 @@ def _render_lines(alert: Alert, language: str) -> Iterator[tuple[Text, str]]:
     if alert.lost_steps is not None:
         yield IMPACT, _render_impact(alert, alert.lost_steps, language)
     if alert.resume is not None:
-        yield RESUME, f"{RESUME_OUTCOMES[alert.resume.outcome].translate(language)} {alert.resume.cause or ''}".rstrip()
+        outcome = VERIFIED_WITH_DATA if alert.resume.is_data_compared else RESUME_OUTCOMES[alert.resume.outcome]
+        yield RESUME, f"{outcome.translate(language)} {alert.resume.cause or ''}".rstrip()
     if alert.diagnostics_uri:
         yield DIAGNOSTICS, alert.diagnostics_uri
 

@@ -55,6 +55,7 @@ class Judgment(NamedTuple):
     cause: str
     remedy: str | None = None
     step: int | None = None
+    is_data_compared: bool | None = None
 
 
 # Judging the evidence
@@ -165,11 +166,16 @@ def _judge_state(evidence: Sequence[ResumeEvidence], step: int | None, saved_ste
         return Judgment(ResumeOutcome.LOADED, join_sentences(summary, difference.cause), step=step)
     if verdict is StateVerdict.MATCH:
         cause = f"{summary} The trainable weights, the optimizer's state and the learning rate equal the saved ones."
-        is_compared = any(pod.is_batch_equal for pod in evidence)
-        cause += " The first batch is the same too." if is_compared else " The data was not compared."
-        return Judgment(ResumeOutcome.VERIFIED, cause, step=step)
+        return _judge_verified(cause, step, is_data_compared=any(pod.is_batch_equal for pod in evidence))
     obstacle = worst.state_cause or "The training state could not be compared."
     return Judgment(ResumeOutcome.LOADED, join_sentences(summary, obstacle), step=step)
+
+
+def _judge_verified(cause: str, step: int | None, *, is_data_compared: bool) -> Judgment:
+    data = (
+        "The data was compared: the first batch is the same too." if is_data_compared else "The data was not compared."
+    )
+    return Judgment(ResumeOutcome.VERIFIED, f"{cause} {data}", step=step, is_data_compared=is_data_compared)
 
 
 def _merge_first_steps(evidence: Sequence[ResumeEvidence]) -> Mapping[int, int]:
@@ -234,7 +240,7 @@ def assess_resume(world: World) -> ResumeStatus | None:
             if resume.checkpoint is None:
                 return _apply(resume, Judgment(ResumeOutcome.UNVERIFIED, "No checkpoint was restored.", step=step))
             cause = f"Training continued from step {step}. The weights and the optimizer's state equal the saved ones."
-            return _apply(resume, Judgment(ResumeOutcome.VERIFIED, cause, step=step))
+            return _apply(resume, _judge_verified(cause, step, is_data_compared=False))
         return resume
     return _assess_script(world, resume)
 
@@ -277,7 +283,7 @@ def _apply(resume: ResumeStatus, judgment: Judgment) -> ResumeStatus:
     remedy = judgment.remedy and judgment.remedy[:REMEDY_MAX]
     step = resume.step if judgment.step is None else judgment.step
     return resume.model_copy(
-        update={"outcome": judgment.outcome, "cause": judgment.cause[:CAUSE_MAX], "remedy": remedy, "step": step}
+        update=judgment._replace(cause=judgment.cause[:CAUSE_MAX], remedy=remedy, step=step)._asdict()
     )
 
 
@@ -293,7 +299,13 @@ def conclude_resume(plan: Plan) -> Plan:
     cause = None
     if resume.cause and resume.outcome not in CONTINUED:
         cause = resume.cause[:HISTORY_CAUSE_MAX]
-    result = ResumeResult(attempt=resume.attempt, outcome=resume.outcome, cause=cause, step=resume.step)
+    result = ResumeResult(
+        attempt=resume.attempt,
+        outcome=resume.outcome,
+        cause=cause,
+        step=resume.step,
+        is_data_compared=resume.is_data_compared,
+    )
     history = []
     for entry in status.failure_history:
         if entry.resume is not None and entry.resume.attempt == resume.attempt and entry.resume != result:

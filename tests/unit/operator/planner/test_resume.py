@@ -141,6 +141,11 @@ def test_verified_resume_says_whether_the_data_was_compared(is_equal: bool | Non
     script.report(1, MATCH, MATCH | {"is_batch_equal": is_equal})
     assert script.outcome is ResumeOutcome.VERIFIED and not script.status.warnings
     assert script.status.resume is not None and text in str(script.status.resume.cause)
+    label = "Verified (data compared)" if is_equal else "Verified (data not compared)"
+    recorded = script.status.failure_history[0].resume
+    assert recorded is not None and recorded.describe_outcome() == label
+    (recovered,) = (alert for alert in script.alerts if alert.kind is AlertKind.RECOVERED)
+    assert dict(render_alert(recovered, "en").lines)["Resume"] == f"{label}."
 
 
 @pytest.mark.parametrize(
