@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import datetime
 
 from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import LogLine
@@ -68,11 +69,28 @@ def read_log(
             yield line
         if has_lines:
             return
+        if recorded := _list_recorded_output(job.last_failure, selection, request):
+            yield from recorded
+            return
     if log.job is not None and not any(pod.ready_to_log for pod in log.job.pods):
         state = job.state
         if job.reason:
             state += f", {job.reason}"
         raise ClientError(f"job {name} has no log for --rank {request.rank}; it is {state}: {job.message}")
+
+
+def _list_recorded_output(failure: Failure | None, selection: LogFilter, request: LogRequest) -> list[LogLine]:
+    """Return the output of the last failure from the status. Without a store, nothing else outlives the pods."""
+    if failure is None or not failure.output or request.attempt not in (None, failure.attempt):
+        return []
+    if request.records or request.tail == 0:
+        return []
+    at = datetime.fromisoformat(failure.at).timestamp()
+    lines = [LogLine(at, failure.attempt, failure.slot, failure.rank, text) for text in failure.output.split("\n")]
+    if not selection.includes(lines[0]):
+        return [make_notice("This rank has no log. To see the output of the last failure, use --rank failed.")]
+    notice = make_notice(f"The job's status has kept these last lines of attempt {failure.attempt}.")
+    return [notice, *lines[-(request.tail or len(lines)) :]]
 
 
 def _check_request(body: Json, job: JobSummary, request: LogRequest) -> None:
