@@ -10,6 +10,7 @@ from typing import Any
 from ciuic.protocol.phases import Phase
 from ciuic_agent.ranks.exit_cause import describe_failure
 from ciuic_api.status.job import JobStatus, State
+from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import (
     AgentState,
@@ -58,6 +59,7 @@ class FailingJob:
     saved: list[CheckpointId] = field(default_factory=list)
     automatic_saves: list[CheckpointId] = field(default_factory=list)
     restart_request: str = ""
+    is_attended: bool = False
     seconds: float = 0
     start_seconds: list[float] = field(default_factory=list)
     directives: list[Directive] = field(default_factory=list)
@@ -142,7 +144,7 @@ class FailingJob:
                 self.start_seconds.append(self.seconds)
                 self.directives.append(plan.directives[self.pods[0].uid])
                 return self
-            if plan.waiting is not None and self.status.next_start_time is not None:
+            if plan.is_waiting_for(WaitKind.BACKOFF):
                 self.seconds = max(self.seconds, -seconds_since(self.status.next_start_time, NOW))
         raise AssertionError(f"the job does not start: {self.status.message}")
 
@@ -159,6 +161,7 @@ class FailingJob:
             fields["ranks"] = (RankState(rank=slot, phase=Phase.STEP, step=step, exit_code=code, **self.rank),)
         if not builders.job(**self.spec).has_store:
             fields |= {"run": None, "local_checkpoints": tuple(self.saved)}
+            fields["automatic_checkpoints"] = tuple(self.automatic_saves)
         elif slot == 0:
             fields["run"] = builders.run_state(
                 attempt,
@@ -179,7 +182,7 @@ class FailingJob:
         slots = {pod.incarnation: slot for slot, pod in self.pods.items()}
         by_slot = {slots[report.incarnation]: report for report in reports}
         world = builders.world(job, tuple(self.pods.values()), by_slot, nodes=nodes)
-        world = replace(world, now=NOW + timedelta(seconds=self.seconds))
+        world = replace(world, now=NOW + timedelta(seconds=self.seconds), is_attended=self.is_attended)
         plan = planner.plan(replace(world, free_nodes=free if needs_free_nodes(world) else {}))
 
         self.alerts += [alert.kind for alert in detect_alerts(replace(job, status=plan.status), self.status, world.now)]

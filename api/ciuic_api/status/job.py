@@ -121,7 +121,7 @@ class RestartCounts(Schema):
 
 class RecoveryAction(enum.StrEnum):
     TRY_ANOTHER_NODE = "TryAnotherNode"
-    RECREATE_PODS = "RecreatePods"
+    RELEASE_PODS = "ReleasePods"
     PASS_OVER_CHECKPOINT = "PassOverCheckpoint"
 
 
@@ -479,9 +479,6 @@ class InternalState(Schema):
     """When the ranks may start again after a repeated failure, in RFC 3339 format."""
     failed_starts: int = 0
     """The counted failures of init containers and agents since the ranks were last started."""
-    recreate_below: int = 0
-    """The pods with a lower serial number are recreated. It is 0 unless that was ordered since the last newer
-    checkpoint."""
     has_trained: bool = False
     """Whether this job has ever completed a step or a save."""
     capacity_wait: CapacityWait | None = None

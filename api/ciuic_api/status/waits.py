@@ -78,6 +78,7 @@ class StopCause(enum.StrEnum):
     PREEMPTION = "Preemption"
     GROWTH = "Growth"
     SHORTAGE = "Shortage"
+    BACKOFF = "Backoff"
     RESTART = "Restart"
     DEADLINE = "Deadline"
     FINISH = "Finish"
@@ -97,7 +98,7 @@ class Stop(Schema):
     """Why the job stops. Drain: a pod with running ranks is terminating. Replacement: an idle pod must be deleted.
     Preemption: a scheduler has withdrawn the admission. Growth: an elastic job gets more pods. Shortage: the job lacks
     pods, and shrinks or releases the others. Restart: a user has requested one. Deadline: the job has reached its time
-    limit."""
+    limit. Backoff: the job has failed repeatedly, and releases its pods until its next start."""
     since: str
     """When the stop began, in RFC 3339 format."""
     deadline: str

@@ -246,10 +246,7 @@ def _list_progress(job: JobSummary, now: datetime) -> _Rows:
     """Yield what the job waits for, its step and its metrics."""
     if job.reason == Reason.BACK_OFF and job.next_start_time is not None:
         remaining = format_duration(max(0.0, (datetime.fromisoformat(job.next_start_time) - now).total_seconds()))
-        yield (
-            "next start",
-            adapt_commands(f"in {remaining}; `kubectl deepseek restart` starts it now, and `stop` releases its nodes"),
-        )
+        yield "next start", adapt_commands(f"in {remaining}; `kubectl deepseek restart` starts it now")
     elif job.wait is not None:
         yield "waiting", f"{_format_age(job.wait.since, now)} for {job.wait.kind.subject}"
     if job.total_steps:

@@ -50,7 +50,7 @@ from . import stop, waits
 from .checkpoints import resume
 from .lifecycle import admission, capacity, completion, last_upload, running, startup, suspension, validation
 from .placement import pods, quota, spares
-from .recovery import divergence, drain, failure_policy, fault_rules, hang, manual_restart, repairs
+from .recovery import backoff, divergence, drain, failure_policy, fault_rules, hang, manual_restart, repairs
 from .reporting import checkpoint_risks, conditions, progress, recovery_times, transport, warnings
 
 Rule = Callable[[World], Plan | None]
@@ -79,7 +79,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.FINISHED: (suspension.retry_failed_job, completion.clean_up_finished_job),
     JobPhase.SUSPENDED: (suspension.suspend_job,),
     JobPhase.QUEUED: (admission.wait_for_admission,),
-    JobPhase.RESUMING: (suspension.apply_update, suspension.resume_job),
+    JobPhase.RESUMING: (suspension.apply_update, suspension.resume_backoff, suspension.resume_job),
     JobPhase.PREPARING: (
         # No pod may be built from an edited spec while older pods exist.
         suspension.apply_update,
@@ -94,6 +94,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         fault_rules.handle_lost_pods,
         fault_rules.reclassify_eviction,
         failure_policy.count_failed_start,
+        backoff.release_idle_pods,
         # Unusable pods go before new ones are created. Checkpoints that only they hold are uploaded first.
         pods.wait_for_old_pods,
         pods.replace_mismatched_pods,
@@ -116,7 +117,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         startup.wait_for_code,
         startup.wait_for_quiescence,
         drain.wait_for_terminating_ranks,
-        failure_policy.wait_for_next_start,
+        backoff.wait_for_next_start,
         startup.start_ranks,
     ),
     JobPhase.ACTIVE: (

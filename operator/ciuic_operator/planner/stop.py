@@ -17,6 +17,7 @@ Update       the pods have an older spec          delete all pods       the same
 Preemption   a scheduler withdraws the admission  delete all pods       the same, with a warning
 Growth       more pods are ready                  restart on more pods  restart on the same pods
 Shortage     the job lacks pods for too long      shrink or release     keep the pods and alert
+Backoff      the job has failed repeatedly        delete all pods       keep the pods
 Restart      a user requests a restart            restart               restart from an older checkpoint
 Deadline     the job reaches its time limit       fail                  fail, and say so
 Finish       the job has completed or failed      clean up              clean up
@@ -216,11 +217,12 @@ POLICIES = {
     StopCause.PREEMPTION: Policy(Reason.REQUEUING, _get_imposed_timeouts),
     StopCause.GROWTH: Policy(Reason.GROWING, _get_job_timeouts, can_keep_pods=True),
     StopCause.SHORTAGE: Policy(Reason.SAVING_CHECKPOINT, _get_job_timeouts, can_keep_pods=True),
+    StopCause.BACKOFF: Policy(Reason.SAVING_CHECKPOINT, _get_job_timeouts, can_keep_pods=True),
     StopCause.RESTART: Policy(Reason.SAVING_CHECKPOINT, _get_job_timeouts),
     StopCause.DEADLINE: Policy(Reason.SAVING_CHECKPOINT, _get_imposed_timeouts),
     StopCause.FINISH: Policy(Reason.COMPLETED, _get_finish_timeouts),
 }
-IDLE_CAUSES = (StopCause.REPLACEMENT, StopCause.SHORTAGE)
+IDLE_CAUSES = (StopCause.REPLACEMENT, StopCause.SHORTAGE, StopCause.BACKOFF)
 """These stops happen between attempts, so they send no signal to any rank and can be abandoned."""
 
 
@@ -294,7 +296,9 @@ def remove_ended_stop(world: World, plan: Plan) -> Plan:
     if stop is None:
         return plan
     has_ended = status.state in (*TERMINAL, State.SUSPENDED)
-    if stop.cause in IDLE_CAUSES and not plan.is_waiting_for(WaitKind.FINAL_CHECKPOINT):
+    if stop.cause is StopCause.BACKOFF:  # The start of the ranks and a user's request both end the wait.
+        has_ended = has_ended or status.next_start_time is None
+    elif stop.cause in IDLE_CAUSES and not plan.is_waiting_for(WaitKind.FINAL_CHECKPOINT):
         # The record of a stop that has timed out is kept while it is unsaved, or the next pass would begin it again.
         has_timed_out = world.now >= parse_time(stop.deadline) and find_snapshot_to_save(world) is not None
         has_ended = has_ended or status.ranks_started or not has_timed_out

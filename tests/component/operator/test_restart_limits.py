@@ -1,7 +1,10 @@
 """Scripts that cannot succeed, with the real operator and a real agent."""
 
+import asyncio
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -45,6 +48,35 @@ async def test_limit_bounds_a_script_without_steps(launch: Launch, tmp_path: Pat
     (tmp_path / "worker.py").write_text("import time\ntime.sleep(2)\nraise ValueError('bad record')")
     status = await launch.run("python", launch.worker, nodes=1, ranksPerNode=1, watchdog={"restarts": {"max": limit}})
     assert (status["reason"], status["restarts"]["total"]) == ("RestartLimitExceeded", limit)
+
+
+async def test_waiting_job_has_no_pods_and_still_shows_its_error(launch: Launch, tmp_path: Path) -> None:
+    (tmp_path / "worker.py").write_text("print('loading the data')\nfrom json import a_renamed_function")
+    job = launch.job
+    job.apply(command=["python", launch.worker], nodes=1, ranksPerNode=1, watchdog={"restarts": {"max": 4}})
+
+    async def run_plugin(command: str) -> str:
+        arguments = [sys.executable, "-m", "ciuic_cli", command, job.name, "-n", job.namespace]
+        environment = os.environ | {"KUBECONFIG": str(job.api.kubeconfig), "COLUMNS": "200"}
+        output = await asyncio.to_thread(subprocess.check_output, arguments, env=environment)
+        return output.decode()
+
+    async def check_error(command: str) -> None:
+        shown = await run_plugin(command)
+        assert "loading the data" in shown and "ImportError: cannot import name" in shown
+
+    def is_released(restart: int) -> bool:
+        return f"Restart {restart} of 4" in job.status().get("message", "") and not job.pods()
+
+    await eventually("the first release", lambda: is_released(3), pause=0.2)
+    await run_plugin("restart")
+    await eventually("the second release", lambda: is_released(4), pause=0.2)
+    await check_error("status")
+    await check_error("logs")
+    await run_plugin("restart")
+    await job.wait_for_status("the job fails", reason="RestartLimitExceeded")
+    await check_error("status")
+    await check_error("logs")
 
 
 async def test_restart_that_exits_without_training_warns(launch: Launch, tmp_path: Path) -> None:

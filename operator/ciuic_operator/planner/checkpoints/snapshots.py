@@ -185,9 +185,11 @@ def are_uploads_failing(world: World) -> bool:
 
 
 def startup_wait_seconds(world: World) -> float:
-    """Return how long the job has waited to start its ranks since its last state change or failure."""
+    """Return how long the job has waited to start its ranks since its last state change, failure or backoff."""
     status = world.job.status
     times = [status.state_since]
+    if seconds_since(status.next_start_time, world.now) >= 0:
+        times.append(status.next_start_time)
     if status.last_failure is not None:
         times.append(status.last_failure.at)
     return min((seconds_since(since, world.now) for since in times if since is not None), default=0.0)

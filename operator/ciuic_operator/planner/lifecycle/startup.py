@@ -311,7 +311,7 @@ def wait_for_quiescence(world: World) -> Plan | None:
         actions = delete_pods(stuck, "its old ranks cannot be killed", grace_seconds=STUCK_POD_GRACE_SECONDS)
         message = f"Replacing pod {stuck[0].name} because processes from an earlier attempt cannot be killed."
         return make_plan(world, status, starting_state(status), Reason.PREPARING_PODS, message, actions=actions)
-    pending_slots = [slot for slot, report in reports.items() if not _is_quiesced(report, slot, status.attempt)]
+    pending_slots = [slot for slot, report in reports.items() if not is_quiesced(report, slot, status.attempt)]
     if not pending_slots:
         return handle_unhealthy_pods(record_failed_checks(world))
     pods = [world.current_pods[slot] for slot in pending_slots]
@@ -327,7 +327,7 @@ def _wait_for_store(world: World, reason: Reason, message: str) -> Plan:
     return make_wait_plan(world, WaitKind.STORE, reason, message, pods=(world.current_pods[0],), recheck_after=1.0)
 
 
-def _is_quiesced(report: Report, slot: int, attempt: int) -> bool:
+def is_quiesced(report: Report, slot: int, attempt: int) -> bool:
     if report.handoff_slot not in (None, slot):
         return False  # This former spare still holds and reports the shards of another slot.
     return report.attempt == attempt and report.state is AgentState.QUIESCED and report.preflight is not None

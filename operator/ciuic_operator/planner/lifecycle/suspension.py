@@ -69,6 +69,7 @@ KEPT_FIELDS = (
 
 def suspend_job(world: World) -> Plan:
     """Suspend a job: stop its ranks, wait for the final checkpoint to be uploaded, then delete its pods."""
+    world = world.with_status(update_status(world.job.status, next_start_time=None))
     if (plan := release_pods(world, StopCause.SUSPENSION, "Suspending the job.")) is not None:
         return plan
     message = (
@@ -122,6 +123,18 @@ def release_pods(world: World, cause: StopCause, summary: str) -> Plan | None:
     )
 
 
+def resume_backoff(world: World) -> Plan | None:
+    """Keep the count and the next start of a job that a scheduler has evicted while it waited after a failure.
+
+    A queue can evict every job that has no pods. If that reset the count, a job with a bug would never end.
+    """
+    status = world.job.status
+    if status.next_start_time is None:
+        return None
+    status = update_status(next_attempt(world, status), allocated_at=None)
+    return make_plan(world, status, State.RESTARTING, Reason.RESUMED, "The job is admitted again.", urgent=True)
+
+
 def resume_job(world: World, cause: str = "") -> Plan:
     """Resume a job with a new attempt, because a stopped attempt is never started again. `cause` begins the message."""
     status = world.job.status
@@ -141,7 +154,6 @@ def resume_job(world: World, cause: str = "") -> Plan:
         failures_without_progress=0,
         failed_starts=0,
         next_start_time=None,
-        recreate_below=0,
         saved_step=0,
         stop=None,
     )

@@ -46,7 +46,7 @@ def record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
     )
     status = update_status(status, failure_history=append_failure(status.failure_history, entry))
     if progress.is_made:
-        status = update_status(status, failures_without_progress=0, repairs=(), recreate_below=0)
+        status = update_status(status, failures_without_progress=0, repairs=())
     if fault.counts_toward_limit:
         status = count_failure(status)
     return update_status(status, saved_step=progress.saved_step)

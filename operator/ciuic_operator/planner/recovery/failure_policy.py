@@ -10,8 +10,8 @@ Drains, preemptions and users' requests are recorded, but not counted. Every rul
 4. When and how do the ranks start? At once and warm after the first failure, and later and cold after the others.
 
 The wording of an error can show whether a node is at fault. It never changes the count, the limit, the wait or the
-checkpoint. `repairs`, `load_fallback` and `warm_restart` carry out the decisions. See docs/design/recovery.md for the
-reasons.
+checkpoint. `backoff`, `repairs`, `load_fallback` and `warm_restart` carry out the decisions. See
+docs/design/recovery.md for the reasons.
 """
 
 from dataclasses import replace
@@ -23,11 +23,11 @@ from ciuic_api.reasons import Reason
 from ciuic_api.signatures import RESTART_REQUESTED_BY_RANK, Scope
 from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.job import JobStatus, RecoveryAction, State
-from ciuic_api.status.waits import WaitKind
-from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, MISSING_COMMAND, USAGE_ERROR
+from ciuic_api.status.waits import StopCause
+from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, MISSING_COMMAND, USAGE_ERROR, Tier
 from ciuic_operator.diagnosis.faults import Fault, find_faults
 from ciuic_operator.diagnosis.pending_pods import explain_pending_pod
-from ciuic_operator.model.plan import Notice, Plan, fail_job, keep_state, make_plan, make_wait_plan, next_attempt
+from ciuic_operator.model.plan import Plan, fail_job, keep_state, make_plan, next_attempt
 from ciuic_operator.model.status import (
     join_sentences,
     list_failures_since_start,
@@ -40,6 +40,7 @@ from ciuic_operator.model.status import (
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.saved_progress import list_failures_without_progress
 from ciuic_operator.planner.placement.node_exclusion import RECENT_SECONDS, decide_exclusion, lift_trial_exclusion
+from ciuic_operator.planner.stop import assess_checkpoint
 
 from . import load_fallback, repairs
 from .failure_history import count_failure, count_restart, list_counted_failures, record_failure
@@ -66,7 +67,7 @@ names."""
 MAX_UNCOUNTED_RESTARTS = 3
 """An exit-code rule exempts this many restarts without progress. Later ones count, so that the job cannot restart
 forever."""
-RECREATE_AFTER_FAILURES = 3
+RESTARTS_IN_SAME_PODS = 2
 NODE_EVIDENCE_REASONS = frozenset({Reason.GPU_FAULT, Reason.POD_LOST, Reason.NETWORK_PARTITION})
 UNEXPLAINED_REASONS = frozenset(
     {
@@ -110,10 +111,15 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
     if notice.remedy is not None:
         status = update_last_failure(status, remedy=notice.remedy)
 
-    start_time = _find_next_start(world, status)
-    if start_time > world.now and decision.action is not RecoveryAction.PASS_OVER_CHECKPOINT:
+    start_time = max(_find_next_start(world, status), world.now)
+    must_wait = start_time > world.now and decision.action is not RecoveryAction.PASS_OVER_CHECKPOINT
+    stop = None
+    if decision.action is RecoveryAction.RELEASE_PODS:
+        stop = assess_checkpoint(world, StopCause.BACKOFF).stop
+    if must_wait or stop is not None:
         status = update_status(status, next_start_time=timestamp(start_time))
-    return _begin_restart(world, status, fault, _describe_restart(world, status))
+    plan = _begin_restart(world, status, fault, describe_restart(world, status))
+    return replace(plan, status=update_status(plan.status, stop=stop))
 
 
 def _begin_restart(world: World, status: JobStatus, fault: Fault, note: str = "") -> Plan:
@@ -240,16 +246,31 @@ def _blame_place(world: World, status: JobStatus, fault: Fault) -> Decision:
         status, is_excluded, note = decide_exclusion(world, status, fault)
         if is_excluded:
             return Decision(status, note, RecoveryAction.TRY_ANOTHER_NODE)
-    if may_experiment and status.failures_without_progress >= RECREATE_AFTER_FAILURES and not status.recreate_below:
-        status = update_status(status, recreate_below=status.next_incarnation)
-        return Decision(
-            status, "All pods are recreated once, in case they are the cause.", RecoveryAction.RECREATE_PODS
-        )
+    if may_experiment and _are_new_pods_due(status) and may_release_pods(world, status):
+        return Decision(status, "The job releases its pods, in case they are the cause.", RecoveryAction.RELEASE_PODS)
 
     must_stay = fault.scope is Scope.NODE and fault.node not in (None, *world.job.excluded_nodes)
     if must_stay and not repairs.is_on_every_node(world, fault):
         return Decision(status, "No other node is free.")
     return Decision(status)
+
+
+def _are_new_pods_due(status: JobStatus) -> bool:
+    is_tried = any(entry.action is RecoveryAction.RELEASE_PODS for entry in list_counted_failures(status))
+    return status.failures_without_progress > RESTARTS_IN_SAME_PODS and not is_tried
+
+
+def may_release_pods(world: World, status: JobStatus) -> bool:
+    """Return whether the job may give up all of its pods once the stop protocol has finished."""
+    if world.is_attended:
+        return False  # On one machine, an agent without ranks reserves no GPU and has no mounts of its own.
+    if status.rollback is not None:
+        return False  # The protocol does not upload the older snapshot that the job returns to.
+    is_in_memory = status.last_checkpoint is not None and status.last_checkpoint.tier in (Tier.MEMORY, Tier.AUTOMATIC)
+    is_last_restart = status.failures_without_progress >= world.job.watchdog_config.restarts.max
+    if is_in_memory and not world.job.has_store and not is_last_restart:
+        return False  # The last restart gets new pods, because one more failure would lose that snapshot too.
+    return not repairs.may_have_only_copies(world.job, status)
 
 
 def _has_node_evidence(fault: Fault) -> bool:
@@ -323,25 +344,11 @@ def _find_next_start(world: World, status: JobStatus) -> datetime:
     return last_start + timedelta(seconds=SPACING_SECONDS[position - 1])
 
 
-def _describe_restart(world: World, status: JobStatus) -> str:
+def describe_restart(world: World, status: JobStatus) -> str:
     text = f"Restart {status.failures_without_progress} of {world.job.watchdog_config.restarts.max}"
     if status.next_start_time is not None:
         text += f", next start at {status.next_start_time}"
     return f"{text}."
-
-
-def wait_for_next_start(world: World) -> Plan | None:
-    """Hold back an attempt whose pods are ready until its time has come, and keep showing the failure."""
-    status = world.job.status
-    failure = world.job.status.last_failure
-    if status.next_start_time is None or failure is None:
-        return None
-    remaining_seconds = -seconds_since(status.next_start_time, world.now)
-    if not 0 < remaining_seconds <= SPACING_SECONDS[-1]:  # A longer wait means that the clock was set back.
-        return None
-    cause = join_sentences(failure.cause, _describe_restart(world, status))
-    notice = Notice(cause, failure.slot, failure.rank, failure.remedy, pod=failure.pod, node=failure.node)
-    return make_wait_plan(world, WaitKind.BACKOFF, Reason.BACK_OFF, notice, recheck_after=min(remaining_seconds, 5.0))
 
 
 def count_failed_start(world: World) -> Plan | None:

@@ -1,8 +1,7 @@
 """Restarts the containers and replaces the pods that `failure_policy` has chosen.
 
-1. The order is recorded in the status: in `repairs` for a container that has lost its GPUs, and in `recreateBelow` for
-   all pods.
-2. Before the next attempt, that agent exits so that the kubelet restarts its container, or those pods are deleted. A
+1. The order is recorded in `status.internal.repairs`, for a container that has lost its GPUs.
+2. Before the next attempt, that agent exits so that the kubelet restarts its container, or its pod is deleted. A
    new container keeps the snapshots. A pod is deleted only through the stop protocol.
 3. The record stays until a failure follows progress, so that the next failure takes the next step and none is taken
    twice.
@@ -35,6 +34,8 @@ READ_ONLY_VOLUMES = frozenset({"configMap", "secret", "projected", "downwardAPI"
 
 def may_have_only_copies(job: Job, status: JobStatus) -> bool:
     """Return whether a script may have saved files that would end with its pods, even after the stop protocol."""
+    if status.unprotected_save is not None:
+        return True
     if job.capabilities.has_managed_loop or not (status.has_trained or has_signs_of_training(status)):
         return False
     if job.pod_error:
@@ -49,7 +50,8 @@ def may_have_only_copies(job: Job, status: JobStatus) -> bool:
         if not SCRATCH_VOLUMES.isdisjoint(volume):
             return True
         has_lasting_volume = True
-    if job.has_store and status.last_checkpoint is not None:
+    # A script that has run for long without a checkpoint may save in a way that the hook does not see.
+    if job.has_store and (status.last_checkpoint is not None or not status.min_uptime_reached):
         return False
     if job.spec.checkpoint is not None and job.spec.checkpoint.directory:
         return not outlives_pod(job.spec, job.spec.checkpoint.directory)
@@ -156,6 +158,5 @@ def replace_pods(world: World) -> Plan | None:
     """Delete the pods that are being replaced, once that loses no checkpoint."""
     status = world.job.status
     ordered = {repair.incarnation for repair in status.repairs if repair.action is RepairAction.REPLACE_POD}
-    # Spares are recreated too, because they have the same mounts and would take the empty slots.
-    pods = [pod for pod in world.active_pods if pod.incarnation in ordered or pod.incarnation < status.recreate_below]
+    pods = [pod for pod in world.active_pods if pod.incarnation in ordered]
     return replace_idle_pods(world, pods, "restarting the ranks has not helped")

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import SIGNATURES
-from ciuic_api.status.job import MAX_FAILURE_HISTORY
+from ciuic_api.status.job import MAX_FAILURE_HISTORY, PendingRollback
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, CheckpointUse, ResumeEvidence, ScriptCheckpoint
@@ -188,6 +188,47 @@ def test_wait_ends_early(change: dict[str, Any]) -> None:
     assert replace(begin_waiting(), **change).prepare().status.ranks_started
 
 
+def fail_four_times(attempt_seconds: float = 1) -> FailingJob:
+    job = FailingJob(attempt_seconds=attempt_seconds).crash().crash().crash()
+    job.end_attempt()
+    return job
+
+
+@pytest.mark.parametrize(("remaining_seconds", "pods"), [(60, 2), (61, 0)])
+def test_job_has_no_pods_during_a_wait_of_over_a_minute(remaining_seconds: int, pods: int) -> None:
+    job = fail_four_times(300 - remaining_seconds)
+    for _ in range(remaining_seconds):
+        assert (job.prepare().reason, len(job.pods)) == (Reason.BACK_OFF, pods)
+        assert job.status.message.startswith(BUG)
+        job.seconds += 1
+    job.prepare()
+    assert len(job.pods) == 2
+
+
+@pytest.mark.parametrize("passes", range(4))
+def test_request_ends_the_wait_at_any_stage_of_the_release(passes: int) -> None:
+    job = fail_four_times()
+    for _ in range(passes):
+        job.prepare()
+    job.restart_request = "now"
+    requested_at = job.seconds
+    assert job.restart().seconds == requested_at and job.directives[-1].run
+
+
+def test_pods_stay_until_every_agent_has_reported_its_last_save() -> None:
+    job = fail_four_times()
+    job.reconcile(job.report(0), job.report(1, step=5))
+    job.reconcile(job.report(0))
+    assert len(job.pods) == 2
+
+
+@pytest.mark.parametrize("fields", [{"unprotected_save": "/tmp/model.pt"}, {"rollback": PendingRollback(to_step=5)}])
+def test_pods_stay_with_a_save_that_no_stop_uploads(fields: dict[str, Any]) -> None:
+    job = fail_four_times()
+    job.status = update_status(job.status, **fields)
+    assert "keeps its pods" in job.prepare().message and len(job.pods) == 2
+
+
 # The early end
 
 
@@ -293,7 +334,7 @@ def list_replacements(job: FailingJob, error: str, count: int, slots: tuple[int,
 def test_each_remedy_is_tried_once(
     error: str, free_nodes: int, slots: tuple[int, ...], replacements: list[str]
 ) -> None:
-    job = FailingJob(free_nodes=free_nodes).train(10, 10)
+    job = FailingJob(free_nodes=free_nodes, attempt_seconds=1000).train(10, 10)
     assert list_replacements(job, error, len(replacements), slots) == replacements
 
 
@@ -318,7 +359,7 @@ def test_move_that_has_helped_stays() -> None:
 
 
 def test_newer_checkpoint_allows_the_remedies_again() -> None:
-    job = FailingJob()
+    job = FailingJob(attempt_seconds=1000)
     for step in (10, 20):
         assert list_replacements(job.train(step, step), BUG, 3) == ["", "", "all pods"]
         assert list_replacements(job, BROKEN_CONTAINER, 1) == ["container"]
@@ -337,7 +378,6 @@ def mount(volume_type: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("spec", "keeps_pods"),
     [
-        (SCRIPT | {"watchdog": False}, True),
         (SCRIPT | mount("emptyDir"), True),
         (BARE_SCRIPT, True),
         (BARE_SCRIPT | mount("persistentVolumeClaim"), False),
@@ -345,9 +385,35 @@ def mount(volume_type: str) -> dict[str, Any]:
         (BARE_SCRIPT | mount("persistentVolumeClaim") | {"checkpoint": {"directory": "/out"}}, False),
     ],
 )
-def test_pods_stay_without_the_watchdog_or_with_the_only_copy_of_files(spec: dict[str, Any], keeps_pods: bool) -> None:
-    job = FailingJob(spec, free_nodes=1).train(10, 10)
+def test_pods_stay_with_the_only_copy_of_files(spec: dict[str, Any], keeps_pods: bool) -> None:
+    job = FailingJob(spec, free_nodes=1).train(10)
+    if spec.get("checkpoint"):
+        job.train(10, 10)
     assert (list_replacements(job, BUG, 4) == [""] * 4) == keeps_pods
+    assert any("keeps its pods" in message for message in job.messages) == keeps_pods
+
+
+def test_job_without_the_watchdog_gives_up_its_pods_only_for_a_long_wait() -> None:
+    job = FailingJob(SCRIPT | {"watchdog": False}, free_nodes=1)
+    assert list_replacements(job, BUG, 4) == ["", "", "", "all pods"]
+
+
+def test_automatic_save_without_a_store_keeps_its_pods_until_the_last_restart() -> None:
+    job = FailingJob(BARE_SCRIPT | mount("persistentVolumeClaim") | {"checkpoint": {"directory": "/out"}})
+    assert list_replacements(job.train(10, 10, is_automatic=True), BUG, 6) == [*[""] * 5, "all pods"]
+
+
+@pytest.mark.parametrize("has_run_long", [False, True])
+def test_script_with_an_empty_store_keeps_its_pods_only_if_it_has_run_for_long(has_run_long: bool) -> None:
+    job = FailingJob().train(5)
+    job.status = update_status(job.status, min_uptime_reached=has_run_long)
+    assert (list_replacements(job, BUG, 4) == [""] * 4) == has_run_long
+
+
+def test_local_run_keeps_its_agent() -> None:
+    job = FailingJob(is_attended=True).train(10, 10)
+    assert list_replacements(job, BUG, 5) == [""] * 5
+    assert not any("its pods" in message for message in job.messages)
 
 
 @pytest.mark.parametrize("was_read", [False, None, True])

@@ -525,6 +525,17 @@ CASES: tuple[Case, ...] = (
         attempt(2, False, State.RESTARTING),
     ),
     Case(
+        "no pod is created before the next start is due",
+        world(job(restarting(failure_history=make_history(17, 17), next_start_time="2026-11-30T12:05:00Z")), ()),
+        Reason.BACK_OFF,
+    ),
+    Case(
+        "a new admission during a backoff keeps the count",
+        world(job(status(State.SUSPENDED, failures_without_progress=4, next_start_time="2026-11-30T12:05:00Z")), ()),
+        Reason.RESUMED,
+        lambda p: p.status.failures_without_progress == 4,
+    ),
+    Case(
         "a repeated failure waits for its start time",
         world(
             job(restarting(failure_history=make_history(17, 17), next_start_time="2026-11-30T12:00:05Z")),
