@@ -87,4 +87,5 @@ async def run_interruptions(
             yield f"{result}, {run.outcomes[attempt + 1]}"
         losses = await run.read_losses(program.parse_losses)
     async with start_run(api, s3, directory / f"{framework.name}-reference", program, {}) as run:
-        yield compare_losses(losses, await run.read_losses(program.parse_losses))
+        reference = await run.read_losses(program.parse_losses)
+    yield compare_losses(losses, reference)

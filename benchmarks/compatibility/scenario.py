@@ -19,6 +19,7 @@ from typing import Any
 from benchmarks.compatibility.framework import SAVE_STEPS, STEPS, VOLUME, Framework, LossParser, Program
 from ciuic_api.names import LABEL_SLOT
 from ciuic_api.status.resume import CONTINUED
+from tests.support.justified_warnings import collect_warnings, list_unjustified
 from tests.support.processes.live_job import LiveJob
 from tools.processes.agent_process import AgentProcess
 from tools.processes.api_server import ApiServer
@@ -176,7 +177,10 @@ async def start_run(
     *,
     has_automatic_saves: bool = False,
 ) -> AsyncIterator[Run]:
-    """Apply a job whose namespace and run have the name of `directory`. Print its status and logs if it fails."""
+    """Apply a job whose namespace and run have the name of `directory`. It must have no unjustified warning.
+
+    Print its status and logs if it fails.
+    """
     control = directory / "control"
     control.mkdir(parents=True)
     VOLUME.mkdir(exist_ok=True)
@@ -205,6 +209,9 @@ async def start_run(
     kubelet = asyncio.create_task(pods.run())
     try:
         yield Run(job, pods, control)
+        warnings = collect_warnings(job.events(), job.status())
+        unjustified = list_unjustified(f"compatibility/{directory.name}", warnings, has_fault=bool(plan))
+        assert not unjustified, "\n".join(unjustified)
     except AssertionError:
         print(pods.log(), json.dumps(job.status(), indent=1), sep="\n", flush=True)
         raise
@@ -239,4 +246,5 @@ async def run_scenario(
         yield "not deterministic"
         return
     async with start_run(api, s3, directory / f"{framework.name}-reference", program, {}) as run:
-        yield compare_losses(losses, await run.read_losses(program.parse_losses))
+        reference = await run.read_losses(program.parse_losses)
+    yield compare_losses(losses, reference)

@@ -15,6 +15,7 @@ from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.differential.corpus import PROGRAMS, SCRIPTS, Program
 from tests.support.differential.runs import MAX_PLAIN_RESTARTS, JobEnd, Run, compare
+from tests.support.justified_warnings import collect_warnings
 from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("pods")
@@ -63,7 +64,13 @@ class Cluster:
         await eventually("the job ends", lambda: job.status().get("state") in ("Complete", "Failed"), pause=2)
         status = job.status()
         stored = {key: self.s3.read(key) for key in self.s3.keys(f"{self.namespace}/{name}")}
-        return JobEnd(status["state"] == "Complete", status["restarts"]["total"], job.describe(), stored)
+        return JobEnd(
+            status["state"] == "Complete",
+            status["restarts"]["total"],
+            job.describe(),
+            stored,
+            warnings=collect_warnings(job.events(), status),
+        )
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.differential.corpus import PROGRAMS, SCRIPTS, Program
 from tests.support.differential.runs import JobEnd, Run, compare
+from tests.support.justified_warnings import collect_warnings, list_unjustified
 
 PROGRAM = Program("example", "1", varying=("out/*.log",))
 FOREIGN = "colleague/private.yaml"
@@ -36,6 +37,7 @@ HARMS: list[tuple[str, Harm]] = [
     ("new failure: only the plain Job", lambda _, end: replace(end, has_succeeded=False)),
     ("new failure: 2 restarts instead of 1", lambda _, end: replace(end, restarts=2)),
     ("false mismatch", lambda _, end: replace(end, log='"cause": "The state differs from that of checkpoint 4."')),
+    ("unjustified warning", lambda _, end: replace(end, warnings=collect_warnings([("NoProgress", "")], {}))),
     ("lost work: 3 units instead of 2", lambda run, _: (run.directory / "work").write_text("1\n1\n1\n")),
     (f"foreign file changed: {FOREIGN}", lambda run, _: (run.volume / FOREIGN).unlink()),
     (f"foreign file changed: {FOREIGN}", lambda run, _: replace_with_copy(run.volume / FOREIGN)),
@@ -60,6 +62,14 @@ async def test_harm_is_reported(tmp_path: Path, message: str, harm: Harm) -> Non
     comparison = await compare(PROGRAM, tmp_path, run_plain, run_ours)
     with pytest.raises(AssertionError, match=f"with a killed rank: {message}"):
         comparison.check()
+
+
+def test_warning_about_a_fault_needs_the_fault_and_must_clear() -> None:
+    cleared = collect_warnings([("Training", ""), ("NoProgress", "")], {})
+    remaining = collect_warnings([], {"warnings": [{"reason": "NoProgress", "cause": ""}]})
+    assert not list_unjustified("compatibility/trl", cleared, has_fault=True)
+    assert list_unjustified("compatibility/trl", cleared, has_fault=False)
+    assert list_unjustified("compatibility/trl", remaining, has_fault=True)
 
 
 def test_programs_know_nothing_of_this_project() -> None:

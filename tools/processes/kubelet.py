@@ -53,6 +53,8 @@ class Pods:
         self.working_directory: Path | None = None
         self.prepare_volume: Callable[[int], Path] | None = None
         """Returns the directory that a new pod in a slot sees at `working_directory`, in its own mount namespace."""
+        self.agent_program: str | None = None
+        """Python code that runs the agents in another way. `prepare_volume` replaces it."""
         self.agents: dict[str, AgentProcess] = {}
 
     def refresh_tokens(self) -> None:
@@ -100,7 +102,11 @@ class Pods:
             environment["CIUIC_POD_IP"] = f"127.0.0.{2 + config.incarnation}"
         self._write_token(name)
         self.agents[name] = AgentProcess(
-            config, self._directory / name, environment, working_directory=self.working_directory
+            config,
+            self._directory / name,
+            environment,
+            program=self.agent_program,
+            working_directory=self.working_directory,
         )
         if self.prepare_volume is not None:
             source = self.prepare_volume(parse_slot_label(pod["metadata"]["labels"][LABEL_SLOT]))

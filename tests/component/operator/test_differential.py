@@ -109,6 +109,11 @@ def test_defect_of_a_save_is_reported_before_any_failure(get_comparison: Compare
     assert '"reason": "CheckpointAtRisk"' in log, log
 
 
+@for_programs(*(program.name for program in PROGRAMS if program.late_slot is not None))
+def test_late_pod_is_delayed(get_comparison: Compare, program: Program) -> None:
+    assert "this pod starts late" in get_comparison(program).healthy.ours.log
+
+
 @for_programs("numbered_files")
 def test_each_save_is_stored_only_once(get_comparison: Compare, program: Program) -> None:
     stored = get_comparison(program).healthy.ours.stored

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tests.support.differential.corpus import Fault, Program, Storage
+from tests.support.justified_warnings import SeenWarning, list_unjustified
 
 MISMATCH = re.compile(
     r"(The state differs from that of checkpoint|ResumeInexact|has stopped a resume that would train)[^\"\n]*"
@@ -25,6 +26,7 @@ class Outcome:
     stored: Mapping[str, bytes] = field(default_factory=dict, repr=False)
     """The objects in the store by key."""
     committed_step: int = 0
+    warnings: tuple[SeenWarning, ...] = ()
     log: str = field(default="", repr=False)
 
 
@@ -46,6 +48,7 @@ def list_harms(program: Program, ours: Outcome, plain: Outcome, undisturbed: Out
             harms.append("new failure: only the plain Job has succeeded")
         return harms
 
+    harms += list_unjustified(program.name, ours.warnings, has_fault=plain.restarts > 0)
     if plain.has_succeeded:
         allowed_restarts = plain.restarts + program.extra_restarts if plain.restarts else 0
         # The number of restarts during an outage shows only how long the pauses between them are.

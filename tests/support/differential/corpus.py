@@ -79,6 +79,8 @@ class Program:
     fault: Fault = Fault.KILLED_RANK
     faulty_slot: int = 0
     """The slot of the pod that is evicted, lost or slow."""
+    late_slot: int | None = None
+    """The slot of a pod whose ranks start 40 s after the others in each attempt. It needs `Storage.VOLUME`."""
     stored_step: int = 0
     """The step of the last save before the fault."""
     volume_bytes: int | None = None
@@ -196,6 +198,8 @@ CURRENT_PROGRAMS = (
     describe_sharded_program(
         "slow_second_agent_with_own", "marker", script="sharded.py --all-markers", **PAUSED_AGENT, faulty_slot=1
     ),
+    describe_sharded_program("late_first_pod", "marker", late_slot=0),
+    describe_sharded_program("late_second_pod", "adapter", late_slot=1, fault=Fault.LOST_POD, faulty_slot=1),
     describe_sharded_program("lost_disk", "mirror", **LOST_DISK, faulty_slot=1, suite=SLOW),
     describe_sharded_program("lost_disk", "marker", **LOST_DISK),
     describe_sharded_program("lost_disk", "adapter", **LOST_DISK, faulty_slot=1),

@@ -16,6 +16,7 @@ from ciuic_api.names import LABEL_SLOT, SPARE
 from tests.support import environments
 from tests.support.differential.corpus import Fault, Storage
 from tests.support.differential.runs import MAX_PLAIN_RESTARTS, JobEnd, Run
+from tests.support.justified_warnings import collect_warnings
 from tests.support.processes.live_job import LiveJob
 from tests.support.python_versions import install_python
 from tests.support.stacks import install_stack
@@ -29,6 +30,21 @@ POLL_SECONDS = 2.0
 JOB_BACKOFF_SECONDS = 10.0
 """A Kubernetes Job waits this long before its first restart, and twice as long before each further one."""
 BUCKET = "checkpoints"
+LATE_SECONDS = 40
+LATE_AGENT = """
+import os, time
+from ciuic_agent import bootstrap, runtime
+from ciuic_agent.saves.preparation import Preparation
+run = Preparation.run
+def run_slowly(self, **options):
+    run(self, **options)
+    if self.directive.slot == {slot}:
+        print("this pod starts late", flush=True)
+        time.sleep({seconds})
+Preparation.run = run_slowly
+runtime.main(bootstrap.set_up_agent(os.environ))
+"""
+"""Delays a pod as a large restore does. Starting its agent late would not do, because all pods would wait for it."""
 
 
 def build_environment(run: Run) -> dict[str, str]:
@@ -100,6 +116,8 @@ async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = N
     pods = Pods(job, disk, environment, None)
     pods.store_volume = store if s3_endpoint is None else None
     pods.working_directory = run.volume
+    if run.program.late_slot is not None:
+        pods.agent_program = LATE_AGENT.format(slot=run.program.late_slot, seconds=LATE_SECONDS)
     if run.program.storage is not Storage.VOLUME:
         pods.prepare_volume = lambda slot: run.prepare_mount(run.program.faulty_slot if slot == SPARE else slot)
     body = {
@@ -128,6 +146,7 @@ async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = N
         raise
     finally:
         status = job.status()
+        events = job.events()
         pods.stop()
         api.write("DELETE", f"{get_jobs_path(job.namespace)}/{job.name}", {})
         api.write("DELETE", f"/api/v1/namespaces/{job.namespace}/pods", {"gracePeriodSeconds": 0})
@@ -138,6 +157,7 @@ async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = N
         log="\n".join([*logs, json.dumps(status)]),
         stored={str(path.relative_to(store)): path.read_bytes() for path in store.rglob("*") if path.is_file()},
         committed_step=_get_committed_step(status),
+        warnings=collect_warnings(events, status),
     )
 
 

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from tests.support.differential.comparison import Outcome, list_harms
 from tests.support.differential.corpus import Fault, Program, Storage
+from tests.support.justified_warnings import SeenWarning
 from tests.support.processes.fuse_mounts import mount_with_s3fs, mount_without_rename
 from tests.support.processes.volumes import small_volume
 from tools.processes.s3_server import UPLOADS_DIRECTORY
@@ -103,6 +104,7 @@ class JobEnd:
     log: str
     stored: Mapping[str, bytes] = field(default_factory=dict)
     committed_step: int = 0
+    warnings: tuple[SeenWarning, ...] = ()
 
 
 RunJob = Callable[[Run], Awaitable[JobEnd]]
@@ -175,6 +177,7 @@ async def observe(run: Run, run_job: RunJob) -> Outcome:
             uploaded_foreign_files=tuple(sorted(uploaded)),
             stored=stored,
             committed_step=ends[-1].committed_step,
+            warnings=tuple(warning for end in ends for warning in end.warnings),
             log=log,
         )
 
