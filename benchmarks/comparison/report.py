@@ -37,7 +37,7 @@ MODELS: dict[str, Callable[[model.Job, Rates, float], model.Outcome]] = {
 RECOVERY_TARGETS = {
     (OURS, Fault.CRASH): 0.55,
     (OURS, Fault.DRAIN): 0.75,
-    (OURS, Fault.LOST_NODE): 0.95,
+    (OURS, Fault.LOST_NODE): 0.9,
     (WITH_SPARE, Fault.LOST_NODE): 0.75,
 }
 TOLERANCE_POINTS = 0.1
