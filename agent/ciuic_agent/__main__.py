@@ -1,5 +1,6 @@
 """The entry point of a training pod: `python -m ciuic_agent`."""
 
+import gc
 import os
 import signal
 
@@ -8,6 +9,7 @@ if __name__ == "__main__":
     # Install the handler before the slow imports, because the kernel drops signals for which PID 1 has no handler.
     signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
 
+    gc.disable()  # All other pods wait for the imports of a new one, which create little garbage.
     from ciuic_agent import container
     from ciuic_store import isolation
 
@@ -21,4 +23,6 @@ if __name__ == "__main__":
         container.report_fatal_error(error)
         raise
 
+    gc.freeze()
+    gc.enable()
     main(setup, early_signals)

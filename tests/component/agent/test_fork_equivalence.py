@@ -27,7 +27,7 @@ from tools.processes.waiting import GUARD_SECONDS, eventually
 
 PROLOGUE = "import os, pathlib, sys, slow\n"
 EPILOGUE = """
-import json, signal
+import gc, json, signal
 from ciuic import progress
 progress.step(1)
 report = pathlib.Path(f"report-{os.environ['CIUIC_ATTEMPT']}-{os.environ['RANK']}")
@@ -39,6 +39,7 @@ report.with_suffix(".partial").write_text(json.dumps({
         "value": value,
         "environ": dict(os.environ),
         "path": sys.path,
+        "collector": [gc.isenabled(), gc.get_threshold()],
         "argv": [sys.argv, getattr(sys, "orig_argv", None)],
         "name": pathlib.Path("/proc/self/comm").read_text(),
         "leader": os.getsid(0) == os.getpid(),

@@ -27,6 +27,7 @@ import _thread
 import builtins
 import ctypes
 import functools
+import gc
 import importlib
 import inspect
 import io
@@ -204,6 +205,8 @@ class _ForkPoint:
 
     def _install_guards(self) -> None:
         self._is_watching = True
+        self._was_collecting = gc.isenabled()
+        gc.disable()  # Imports create little garbage, but collecting it would take a tenth of their time.
         self._importer = imports.ImportWatcher(self._load_untraced)
         self._observe(sys.modules["_frozen_importlib_external"].SourceLoader, "get_code", self._is_own_plugin)
         self._watch_variables()
@@ -360,6 +363,11 @@ class _ForkPoint:
         if sys.gettrace() == self._trace:
             sys.settrace(None)
         self._importer.stop()
+        if self._was_collecting:
+            # This pair moves the imported objects to the oldest generation, so the next collection does not scan them.
+            gc.freeze()
+            gc.unfreeze()
+            gc.enable()
         while self._patches:
             owner, name, original, wrapper = self._patches.pop()
             if vars(owner).get(name) is wrapper:  # Otherwise a library has wrapped it again.
