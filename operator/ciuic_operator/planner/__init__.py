@@ -48,9 +48,9 @@ from ciuic_operator.planner.lifecycle.directives import add_requests, build_dire
 
 from . import stop, waits
 from .checkpoints import resume
-from .lifecycle import admission, capacity, completion, last_upload, running, startup, suspension, validation
+from .lifecycle import admission, backoff, capacity, completion, last_upload, running, startup, suspension, validation
 from .placement import pods, quota, spares
-from .recovery import backoff, divergence, drain, failure_policy, fault_rules, hang, manual_restart, repairs
+from .recovery import divergence, drain, failure_policy, fault_rules, hang, manual_restart, repairs
 from .reporting import checkpoint_risks, conditions, progress, recovery_times, transport, warnings
 
 Rule = Callable[[World], Plan | None]

@@ -6,12 +6,12 @@ from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_operator.model.plan import Notice, Plan, delete_pods, make_plan, make_wait_plan
 from ciuic_operator.model.status import join_sentences, seconds_since, update_status
 from ciuic_operator.model.world import Pod, World
-from ciuic_operator.planner.lifecycle.startup import is_quiesced
 from ciuic_operator.planner.placement.pods import get_termination_deadline
 from ciuic_operator.planner.placement.quota import list_quota_holders
+from ciuic_operator.planner.recovery.failure_policy import SPACING_SECONDS, describe_restart, may_release_pods
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 
-from .failure_policy import SPACING_SECONDS, describe_restart, may_release_pods
+from .startup import is_quiesced
 
 MAX_IDLE_SECONDS = 60
 """A shorter wait is not worth the start of new pods."""
