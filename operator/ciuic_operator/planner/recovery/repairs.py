@@ -36,7 +36,10 @@ def may_have_only_copies(job: Job, status: JobStatus) -> bool:
     """Return whether a script may have saved files that would end with its pods, even after the stop protocol."""
     if status.unprotected_save is not None:
         return True
-    if job.capabilities.has_managed_loop or not (status.has_trained or has_signs_of_training(status)):
+    directory = job.spec.checkpoint.directory if job.spec.checkpoint is not None else None
+    # A file that was written shortly before a crash is no checkpoint, but the script may still need it.
+    may_have_saved = status.has_trained or has_signs_of_training(status) or (directory and not job.has_store)
+    if job.capabilities.has_managed_loop or not may_have_saved:
         return False
     if job.pod_error:
         return True  # The volumes are unknown.
@@ -53,8 +56,8 @@ def may_have_only_copies(job: Job, status: JobStatus) -> bool:
     # A script that has run for long without a checkpoint may save in a way that the hook does not see.
     if job.has_store and (status.last_checkpoint is not None or not status.min_uptime_reached):
         return False
-    if job.spec.checkpoint is not None and job.spec.checkpoint.directory:
-        return not outlives_pod(job.spec, job.spec.checkpoint.directory)
+    if directory:
+        return not outlives_pod(job.spec, directory)
     return not has_lasting_volume
 
 

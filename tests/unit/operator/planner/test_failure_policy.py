@@ -393,6 +393,11 @@ def test_pods_stay_with_the_only_copy_of_files(spec: dict[str, Any], keeps_pods:
     assert any("keeps its pods" in message for message in job.messages) == keeps_pods
 
 
+def test_named_directory_without_a_store_keeps_its_pods_before_any_checkpoint() -> None:
+    job = FailingJob(BARE_SCRIPT | {"checkpoint": {"directory": "/tmp/out"}}, free_nodes=1)
+    assert list_replacements(job, BUG, 4) == [""] * 4
+
+
 def test_job_without_the_watchdog_gives_up_its_pods_only_for_a_long_wait() -> None:
     job = FailingJob(SCRIPT | {"watchdog": False}, free_nodes=1)
     assert list_replacements(job, BUG, 4) == ["", "", "", "all pods"]
