@@ -46,6 +46,9 @@ JUSTIFIED = (
     Justified("*", Reason.RESOURCE_PRESSURE, "on its node's disk"),
     # The benchmark stops a rank on purpose.
     Justified("compatibility/*", Reason.NO_PROGRESS, "", When.UNTIL_RECOVERY),
+    # The smoke test really trains with one worker, and from new weights after a restart.
+    Justified("smoke_test_first", Reason.WORLD_SIZE_MISMATCH, "A stage trains with 1 worker"),
+    Justified("smoke_test_first", Reason.RESUME_UNVERIFIED, "without being seen to read", When.UNTIL_RECOVERY),
     # The saves of these programs lack a part of the training state.
     *_justify_defect("trainer_only_model*", "save_only_model", Reason.RESUME_UNVERIFIED),
     *_justify_defect("trainer_average*", "second model", Reason.RESUME_UNVERIFIED),

@@ -337,5 +337,7 @@ def _has_exited_without_resuming(world: World, *, has_done_nothing: bool) -> boo
     """Return whether a restarted script has neither read a checkpoint nor trained. A plain Job would hide that."""
     if world.job.status.restored is None:
         return world.awaits_script_step and not any(rank.first_step for rank in world.ranks)
+    if world.job.status.counts_saves:
+        return False  # This script has never shown a step, so the lack of one proves nothing.
     evidence = list_evidence(world)
     return has_done_nothing and bool(evidence) and not any(pod.was_read or pod.first_steps for pod in evidence)
