@@ -106,7 +106,7 @@ alerts:
   #   secretName: alerts-oncall
   #   # en or zh.
   #   language: en
-  #   # Only jobs in these namespaces may use the receiver; * is a wildcard. Default: all namespaces.
+  #   # Required. The receiver gets alerts only from these namespaces. Write ["*"] for all.
   #   namespaces: [team-a, research-*]
 
 # When a job finds a faulty node, new pods in its namespace prefer other nodes. See docs/cluster/node-health.md.

@@ -46,7 +46,7 @@ def test_upgrade_keeps_jobs_running_and_adds_receivers(
     uids = job.uids()
     before = authority()
     chart = (str(CHART), "-n", RELEASE_NAMESPACE, "--reuse-values")
-    receiver = {"name": "oncall", "type": "wecom", "secretName": "oncall"}
+    receiver = {"name": "oncall", "type": "wecom", "secretName": "oncall", "namespaces": ["*"]}
     with chat_server_in_thread(host=BRIDGE_IP) as chat:
         address = {
             "apiVersion": "v1",

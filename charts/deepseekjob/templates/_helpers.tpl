@@ -56,6 +56,9 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- if hasKey $names .name -}}
 {{- fail (printf "alerts.receivers has two receivers named %s; use unique names" .name) -}}
 {{- end -}}
+{{- if not .namespaces -}}
+{{- fail (printf "alerts.receivers: %s has no namespaces. Alerts quote the output of jobs, so list the namespaces whose alerts it may get, or write [\"*\"] for all" .name) -}}
+{{- end -}}
 {{- $_ := set $names .name true -}}
 {{- $receivers = append $receivers (merge (omit . "secretName") (dict "language" "en")) -}}
 {{- end -}}

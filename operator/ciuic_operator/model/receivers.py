@@ -32,7 +32,7 @@ class Receiver:
     name: str
     type: ReceiverType
     language: str = "en"
-    namespaces: tuple[str, ...] = ("*",)
+    namespaces: tuple[str, ...]
     """Only jobs in these namespaces may use the receiver. `*` matches any sequence of characters."""
 
     def allows(self, namespace: str) -> bool:
@@ -65,9 +65,11 @@ def _parse_receiver(entry: dict[str, Any]) -> Receiver:
         raise ValueError(f"type {kind!r} of {name} must be one of {', '.join(ReceiverType)}")
     if language not in LANGUAGES:
         raise ValueError(f"language {language!r} of {name} must be one of {', '.join(LANGUAGES)}")
-    namespaces = entry.get("namespaces", ["*"])
+    namespaces = entry.get("namespaces")
     if not isinstance(namespaces, list) or not namespaces:
-        raise ValueError(f"namespaces of {name} is {namespaces!r}; use a non-empty list, or omit it to allow all")
+        raise ValueError(
+            f'{name} needs a list of namespaces whose alerts it may get, such as [team-a], or ["*"] for all'
+        )
     for pattern in namespaces:
         if not isinstance(pattern, str) or not re.fullmatch(NAMESPACE_PATTERN, pattern):
             raise ValueError(f"namespaces of {name} contains {pattern!r}; use a name or a pattern such as team-*")

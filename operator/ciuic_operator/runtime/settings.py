@@ -199,5 +199,5 @@ def _parse_receivers(text: str) -> tuple[Receiver, ...]:
         return parse_receivers(text) if text else ()
     except ValueError as error:
         raise SettingsError(
-            f"CIUIC_ALERT_RECEIVERS is {text[:80]!r}; use a JSON list of {{name, type, language}}: {error}"
+            f"CIUIC_ALERT_RECEIVERS is {text[:80]!r}; use a JSON list of {{name, type, namespaces}}: {error}"
         ) from error

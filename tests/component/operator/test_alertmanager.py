@@ -34,7 +34,7 @@ def alertmanager(tmp_path: Path, oncall: ChatServer) -> Iterator[str]:
 @pytest.mark.suite("integrations")
 async def test_alert_fires_until_it_is_resolved(tmp_path: Path, oncall: ChatServer, alertmanager: str) -> None:
     (tmp_path / "url").write_text(alertmanager)
-    receiver = Receiver(name="am", type=ReceiverType.ALERTMANAGER)
+    receiver = Receiver(name="am", type=ReceiverType.ALERTMANAGER, namespaces=("*",))
     sender = AlertSender(receiver, tmp_path, Metrics(), lambda: datetime.now(UTC))
     async with aiohttp.ClientSession() as session:
 

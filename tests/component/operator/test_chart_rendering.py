@@ -13,7 +13,7 @@ from tests.support import CHART
 from tests.support.node_signals import encode_presets
 from tools.processes.api_server import binary
 
-RECEIVER = {"name": "oncall", "type": "slack", "secretName": "robot"}
+RECEIVER = {"name": "oncall", "type": "slack", "secretName": "robot", "namespaces": "{*}"}
 
 
 def helm(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -145,7 +145,9 @@ def test_receiver_secrets_are_mounted_as_files() -> None:
     (deployment,) = [document for document in documents if document["kind"] == "Deployment"]
     container = operator_container(documents)
     env = {entry["name"]: entry.get("value") for entry in container["env"]}
-    assert json.loads(env["CIUIC_ALERT_RECEIVERS"]) == [{"name": "oncall", "type": "slack", "language": "en"}]
+    assert json.loads(env["CIUIC_ALERT_RECEIVERS"]) == [
+        {"name": "oncall", "type": "slack", "language": "en", "namespaces": ["*"]}
+    ]
     (mount,) = [mount for mount in container["volumeMounts"] if mount["name"] == "alerts-oncall"]
     assert mount["mountPath"] == f"{env['CIUIC_ALERTS_DIR']}/oncall" and mount["readOnly"]
     (volume,) = [v for v in deployment["spec"]["template"]["spec"]["volumes"] if v["name"] == "alerts-oncall"]
@@ -187,6 +189,12 @@ def test_receiver_namespaces_reach_the_operator() -> None:
     env = {entry["name"]: entry.get("value") for entry in container["env"]}
     (receiver,) = json.loads(env["CIUIC_ALERT_RECEIVERS"])
     assert (receiver["namespaces"], receiver["language"]) == (["team-a", "ml-*"], "zh")
+
+
+def test_receiver_without_namespaces_is_rejected() -> None:
+    receivers = json.dumps([{"name": "oncall", "type": "slack", "secretName": "robot"}])
+    result = helm("template", "deepseekjob", str(CHART), "--set-json", f"alerts.receivers={receivers}")
+    assert result.returncode != 0 and "oncall has no namespaces" in result.stderr
 
 
 def test_duplicate_receiver_names_are_rejected() -> None:

@@ -137,7 +137,7 @@ async def test_flagged_nodes_are_left_without_a_lost_step_unless_all_are_flagged
             CIUIC_NODE_SIGNALS=encode_presets(),
             CIUIC_MIN_SIGNAL_SECONDS="1",
             CIUIC_MAX_MOVING_PODS="100",
-            CIUIC_ALERT_RECEIVERS=json.dumps([{"name": "oncall", "type": "webhook"}]),
+            CIUIC_ALERT_RECEIVERS=json.dumps([{"name": "oncall", "type": "webhook", "namespaces": ["*"]}]),
             CIUIC_ALERTS_DIR=str(tmp_path),
         )
         store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}

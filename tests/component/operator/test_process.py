@@ -150,8 +150,8 @@ async def test_alerts_reach_the_chat_and_are_not_repeated(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
     receivers = [
-        {"name": "oncall", "type": "webhook"},
-        {"name": "hanging", "type": "wecom", "language": "zh"},
+        {"name": "oncall", "type": "webhook", "namespaces": ["*"]},
+        {"name": "hanging", "type": "wecom", "language": "zh", "namespaces": ["*"]},
         {"name": "private", "type": "slack", "namespaces": ["other-*"]},
     ]
     settings = {"CIUIC_ALERT_RECEIVERS": json.dumps(receivers), "CIUIC_ALERTS_DIR": str(tmp_path)}
@@ -331,7 +331,7 @@ class TestLease:
         self, operator: OperatorProcess, job: LiveJob, api: ApiServer, tmp_path: Path
     ) -> None:
         (tmp_path / "oncall").mkdir()
-        receivers = json.dumps([{"name": "oncall", "type": "webhook"}])
+        receivers = json.dumps([{"name": "oncall", "type": "webhook", "namespaces": ["*"]}])
         async with chat_server(Reply(status=429, headers={"Retry-After": "3600"}), Reply(hangs=True)) as chat:
             (tmp_path / "oncall/url").write_text(chat.url)
             await operator.start(CIUIC_ALERT_RECEIVERS=receivers, CIUIC_ALERTS_DIR=str(tmp_path))

@@ -52,7 +52,7 @@ def make_sender(
     if url:
         (secret_dir / "url").write_text(f"{url}/send?key={KEY}\n")
     (secret_dir / "secret").write_text(SIGNING)
-    return AlertSender(Receiver(name=name, type=kind), secret_dir, metrics or Metrics(), lambda: NOW)
+    return AlertSender(Receiver(name=name, type=kind, namespaces=("*",)), secret_dir, metrics or Metrics(), lambda: NOW)
 
 
 @asynccontextmanager

@@ -9,10 +9,15 @@ from ciuic_operator.model.receivers import Receiver, ReceiverType, parse_receive
 
 
 def test_receiver_list_is_parsed() -> None:
-    text = json.dumps([{"name": "oncall", "type": "wecom", "language": "zh"}, {"name": "am", "type": "alertmanager"}])
+    text = json.dumps(
+        [
+            {"name": "oncall", "type": "wecom", "language": "zh", "namespaces": ["*"]},
+            {"name": "am", "type": "alertmanager", "namespaces": ["*"]},
+        ]
+    )
     assert parse_receivers(text) == (
-        Receiver(name="oncall", type=ReceiverType.WECOM, language="zh"),
-        Receiver(name="am", type=ReceiverType.ALERTMANAGER),
+        Receiver(name="oncall", type=ReceiverType.WECOM, language="zh", namespaces=("*",)),
+        Receiver(name="am", type=ReceiverType.ALERTMANAGER, namespaces=("*",)),
     )
 
 
@@ -23,8 +28,9 @@ def test_receiver_list_is_parsed() -> None:
         ({"name": "x" * 41, "type": "slack"}, "must be at most 40 lowercase"),
         ({"name": "x", "type": "irc"}, "type 'irc' of x must be one of wecom, dingtalk"),
         ({"name": "x", "type": "slack", "language": "fr"}, "language 'fr' of x must be one of en, zh"),
-        ({"name": "x", "type": "slack", "namespaces": []}, "use a non-empty list"),
-        ({"name": "x", "type": "slack", "namespaces": "team"}, "use a non-empty list"),
+        ({"name": "x", "type": "slack"}, "x needs a list of namespaces"),
+        ({"name": "x", "type": "slack", "namespaces": []}, "x needs a list of namespaces"),
+        ({"name": "x", "type": "slack", "namespaces": "team"}, "x needs a list of namespaces"),
         ({"name": "x", "type": "slack", "namespaces": ["Team A"]}, "namespaces of x contains 'Team A'"),
     ],
 )
@@ -33,7 +39,9 @@ def test_invalid_receiver_error_names_the_value(entry: dict[str, Any], error: st
         parse_receivers(json.dumps([entry]))
 
 
-@pytest.mark.parametrize("text", ["{}", '["x"]', "no", '[{"name":"a","type":"slack"},{"name":"a","type":"slack"}]'])
+@pytest.mark.parametrize(
+    "text", ["{}", '["x"]', "no", json.dumps([{"name": "a", "type": "slack", "namespaces": ["*"]}] * 2)]
+)
 def test_malformed_list_or_duplicate_name_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         parse_receivers(text)

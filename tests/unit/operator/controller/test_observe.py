@@ -72,7 +72,7 @@ class Sources:
             move_permits=MovePermits(),
             creation_errors=self.creation_errors,
             cluster="here",
-            receivers=(Receiver(name="oncall", type=ReceiverType.SLACK),),
+            receivers=(Receiver(name="oncall", type=ReceiverType.SLACK, namespaces=("*",)),),
             server_identity="wss://agent-server:8443/v1/agent#1",
             secret=b"secret",
             now=lambda: NOW,

@@ -22,7 +22,7 @@ def test_all_settings_are_read_from_the_environment() -> None:
             "CIUIC_LEASE_SECONDS": "15",
             "CIUIC_LOG_LEVEL": "debug",
             "KUBECONFIG": "/x",
-            "CIUIC_ALERT_RECEIVERS": '[{"name":"oncall","type":"slack"}]',
+            "CIUIC_ALERT_RECEIVERS": '[{"name":"oncall","type":"slack","namespaces":["*"]}]',
             "CIUIC_ALERTS_DIR": "/y",
             "CIUIC_CHAOS_ALLOWED": "true",
         }
