@@ -374,8 +374,11 @@ def _check_selection(selection: NetworkSelection, previous: PreflightStatus) -> 
     if not selection.members:
         message = f"no interface connects all pods ({reasons or 'pod 0 has none'})"
         remedy = "allow TCP on all ports between the job's pods in firewalls and NetworkPolicies"
+        severity = Severity.ERROR
         # If earlier pods were connected, a node is at fault. Partition detection finds it once the ranks have started.
-        severity = Severity.WARNING if previous.peak_megabits_per_second else Severity.ERROR
+        if previous.peak_megabits_per_second:
+            severity = Severity.WARNING
+            remedy = "earlier pods were connected, so check whether a node is overloaded or has lost its network"
         return [PreflightProblem(code="InterfaceUnreachable", message=message, remedy=remedy, severity=severity)]
     speed = selection.candidates[0].megabits_per_second
     peak = previous.peak_megabits_per_second

@@ -17,7 +17,8 @@ from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
-from ciuic_operator.planner.preflight.interfaces import select_interface
+from ciuic_operator.planner.preflight.gate import _check_selection
+from ciuic_operator.planner.preflight.interfaces import NetworkSelection, select_interface
 from tests.support.builders import get_warning_text, pod, quiesced_report, world
 from tests.unit.operator.planner.worlds import build_world
 
@@ -193,3 +194,9 @@ def test_pod_with_fewer_rdma_ports_stays_at_the_limit_and_in_warn_mode(replaceme
 def test_image_without_torch_starts_with_a_warning() -> None:
     result = plan(finish_benchmark(4, error="No module named 'torch'")).status
     assert result.ranks_started and set(list_codes(result)) == {"BenchmarkFailed"}
+
+
+@pytest.mark.parametrize(("earlier_megabits", "advice"), [(0, "allow TCP"), (900, "overloaded")])
+def test_ports_are_suspected_only_if_the_pods_were_never_connected(earlier_megabits: int, advice: str) -> None:
+    (problem,) = _check_selection(NetworkSelection(), PreflightStatus(peak_megabits_per_second=earlier_megabits))
+    assert advice in problem.remedy
