@@ -84,7 +84,8 @@ def _report_settings(job: Json) -> None:
     if not has_watchdog(job):
         name = job["metadata"]["name"]
         report_hint(
-            f'Job {name} is not restarted when it fails. To enable restarts, add the label {LABEL_WATCHDOG}: "true".'
+            f"Job {name} restarts after a crash, but not after a hang."
+            f' To also recover from hangs and bad nodes, add the label {LABEL_WATCHDOG}: "true".'
         )
 
 
