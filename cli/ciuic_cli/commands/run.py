@@ -24,7 +24,7 @@ from ciuic_cli.common.output import OutputFormat, print_data
 from ciuic_cli.views.progress import ProgressReporter
 from ciuic_cli.views.status import render_job
 from deepseekjob import Job, Task
-from deepseekjob.cluster.job_summary import JobSummary, may_have_outputs
+from deepseekjob.cluster.job_summary import JobSummary, may_have_outputs, read_status
 from deepseekjob.cluster.kube import merge_class
 from deepseekjob.cluster.liveness import OperatorMonitor, warn_unless_operator_runs
 from deepseekjob.cluster.machine import Machine, find_root, require_linux
@@ -206,10 +206,12 @@ def run_project(
             for plan in plans:
                 _print_plan(plan, output)
             return
+        follows = len(plans) == 1 and not detach
+        first_attempt = _find_first_attempt(plans[0]) if follows else 0
         with err.status("Starting the job"):
             jobs = [client.start(plan) for plan in plans]
-    if len(jobs) == 1 and not detach:
-        raise typer.Exit(_follow(jobs[0]))
+    if follows:
+        raise typer.Exit(_follow(jobs[0], first_attempt))
     warn_unless_operator_runs(client.cluster)
     for job in jobs:
         print(job.name)
@@ -279,10 +281,18 @@ def _print_plan(plan: JobPlan, output: OutputFormat) -> None:
     print_hint(f"Would run `{shlex.join(plan.job['spec']['command'])}`: {plan.describe()}.")
 
 
-def _follow(job: Job) -> int:
+def _find_first_attempt(plan: JobPlan) -> int:
+    """Return the first attempt to show. The old errors of a corrected job would look as if the fix had failed."""
+    status = read_status(plan.cluster.find_job(plan.name) or {})
+    if status.superseded_attempt > status.attempt:
+        return status.superseded_attempt + 1
+    return status.attempt + 1 if status.state == State.FAILED else status.attempt
+
+
+def _follow(job: Job, first_attempt: int) -> int:
     """Print the job's log and the changes of its state until it ends or the user detaches. Returns the exit code."""
     operator = OperatorMonitor(job.cluster)
-    reporter = ProgressReporter(job.format_command("stop"))
+    reporter = ProgressReporter(job.format_command("stop"), first_attempt=first_attempt)
     printer = LinePrinter()
 
     def report(status: JobSummary) -> None:
@@ -291,7 +301,8 @@ def _follow(job: Job) -> int:
             printer.print_message(text)
 
     try:
-        printer.print_lines(job.logs(follow=True, on_poll=report))
+        lines = job.logs(follow=True, on_poll=report)
+        printer.print_lines(line for line in lines if line.attempt is None or line.attempt >= first_attempt)
         status = job.status()
     except KeyboardInterrupt:
         print_hint(f"\nDetached. Job {job.name} continues.")

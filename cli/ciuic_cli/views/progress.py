@@ -4,7 +4,7 @@ import re
 
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import State
+from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import CONTINUED
 from deepseekjob.cluster.job_summary import JobSummary
@@ -50,7 +50,7 @@ class ProgressReporter:
             texts[job.state] = f"Running on {format_count(job.nodes, 'pod')}."
         elif job.reason == Reason.BACK_OFF:  # Each wait is shown, although only its numbers differ.
             texts[f"backoff {failure and failure.attempt}"] = f"{job.state}: {job.message}"
-        elif job.reason and not job.is_finished and not is_explained:
+        elif job.reason and job.state not in TERMINAL and not is_explained:
             text = f"{job.state}: {job.message}"
             if job.problem:
                 text = f"{job.state}: {_describe_problem(job.problem)}"

@@ -1,6 +1,7 @@
 """Tests of `run` against a fake API server and a directory as the store."""
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -9,6 +10,7 @@ import pytest
 import yaml
 
 from ciuic_api.names import MAX_JOB_NAME
+from ciuic_api.pod_log import LogLine
 from ciuic_api.status.job import Failure
 from ciuic_cli.views.progress import ProgressReporter
 from deepseekjob.cluster.job_summary import summarize_job
@@ -16,6 +18,7 @@ from deepseekjob.errors import ClientError
 from deepseekjob.project.manifest import generate_name
 from tests.support.kube_objects import job_class
 from tests.support.projects import write_files
+from tests.unit.cli.fake_api import TINY, responses
 from tests.unit.cli.projects import CREATE, LIST_CLASSES, STORE, Project
 from tests.unit.cli.projects import project as project
 from tests.unit.cli.recordings import load_recording
@@ -225,3 +228,36 @@ def test_path_of_the_restored_checkpoint_needs_a_pattern(project: Project, comma
     assert "stays empty" not in project.run(f"--dry-run {directory} {pattern} {command}").stderr
     assert project.plan(f"{directory} {pattern} {command}")["spec"]["checkpoint"]["pattern"] == "step-*"
     assert "add --checkpoint-directory" in str(project.run(f"--dry-run {pattern} {command}").exception)
+
+
+def write_job_file(project: Project) -> None:
+    spec = {"nodes": 1, "command": ["train"], "image": "mine"}
+    job = {"apiVersion": "ciuic.io/v1alpha1", "kind": "DeepSeekJob", "metadata": {"name": "tiny"}, "spec": spec}
+    write_files(project.root, {"job.yaml": yaml.safe_dump(job)})
+    project.api.responses[f"PATCH {TINY}"] = (200, {})
+
+
+def test_job_without_the_watchdog_is_said_to_restart_after_a_crash(project: Project) -> None:
+    write_job_file(project)
+    del project.api.responses[f"GET {TINY}"]
+    assert "restarts after a crash, but not after a hang" in project.run("-d -f job.yaml").stderr
+
+
+@pytest.mark.parametrize(("state", "attempt"), [("Failed", 2), ("Restarting", 3), ("Running", 3)])
+def test_corrected_job_does_not_replay_its_old_errors(project: Project, state: str, attempt: int) -> None:
+    write_job_file(project)
+    failure = {"reason": "RankFailed", "cause": "old error", "at": "2026-01-01T00:00:00Z", "attempt": 2}
+    project.api.responses |= responses(
+        "running", state=state, attempt=attempt, reason="RankFailed", message="old error", failureHistory=[failure]
+    )
+
+    def read_logs(job: Any, *, follow: bool, on_poll: Any) -> Iterator[LogLine]:
+        on_poll(job.status().model_copy(update={"retry_pending": state == "Failed"}))
+        for number, text in enumerate(["old error", "old error", "step 1"], 1):
+            yield LogLine(0.0, number, 0, 0, text)
+        project.api.responses |= responses("complete")
+
+    project.monkeypatch.setattr("deepseekjob.Job.logs", read_logs)
+    result = project.run("-f job.yaml")
+    assert result.exit_code == 0, result.exception
+    assert "step 1" in result.stdout and "old error" not in result.stdout + result.stderr
