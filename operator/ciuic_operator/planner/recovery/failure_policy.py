@@ -1,4 +1,4 @@
-"""The restart policy: everything that is decided after a failure. docs/jobs/recovery.md has the same rules as a table.
+"""The restart policy: everything that is decided after a failure. docs/jobs/recovery.md explains it to users.
 
 Behavior decides, and text only explains. One number drives the policy: the failures since the last newer checkpoint.
 Drains, preemptions and users' requests are recorded, but not counted. Every rule that detects a fault calls
