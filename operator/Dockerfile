@@ -39,7 +39,9 @@ LABEL org.opencontainers.image.title="deepseekjob-operator" \
 COPY rank/ciuic /opt/ciuic/lib/ciuic
 COPY api/ciuic_api /opt/ciuic/lib/ciuic_api
 COPY operator/ciuic_operator /opt/ciuic/lib/ciuic_operator
-RUN python -m compileall -q /opt/ciuic/lib
+RUN python -m compileall -q /opt/ciuic/lib && chmod -R a+rX /opt/ciuic/lib
 
 USER 65532:65532
+# A file that this user cannot read fails the build instead of the Deployment.
+RUN python -c "import ciuic_operator.process"
 ENTRYPOINT ["python", "-m", "ciuic_operator"]
