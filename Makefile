@@ -42,5 +42,5 @@ docs: .venv ## build the documentation site into site/ and check its links
 images: ## start the local cluster and build all images into it
 	@python3 tools/localcluster up --build-images
 
-release: ## push the images, the chart and the wheel to REGISTRY, such as registry.example.com/ml
+release: ## push the images, the chart and the wheel to REGISTRY, such as registry.example.com/ml; TRAINER=0 skips the trainer image
 	@python3 -m tools.release

@@ -278,8 +278,6 @@ def _require_engine(*wanted: str) -> str:
             f"No container engine responds ({', '.join(wanted or release.ENGINES)}), so the images cannot be built."
             " Start one, and check that its `info` command works without sudo."
         )
-    if engine == "docker" and subprocess.run([engine, "buildx", "version"], capture_output=True).returncode:
-        raise Failure("Docker has no buildx plugin, which the Dockerfiles need. Install the package docker-buildx.")
     return engine
 
 

@@ -22,6 +22,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from tools import host
 from tools.localcluster import binaries, builds, conda_forge, registries
 from tools.localcluster.archives import hash_file
 from tools.localcluster.layout import Layout
@@ -32,7 +33,7 @@ ROOT = builds.ROOT
 CHART = ROOT / "charts/deepseekjob"
 DIST = ROOT / "dist"
 IMAGES = {"operator": "deepseekjob-operator", "agent": "deepseekjob-agent", "trainer": "deepseek-train"}
-"""The repository name of each image. The chart finds the agent image next to the operator image."""
+"""The repository name of each image. The chart finds the other images next to the operator image."""
 WHEEL_REPOSITORY = "deepseekjob-wheel"
 CHART_REPOSITORY = f"charts/{CHART.name}"
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -82,6 +83,9 @@ spec:
       bin: kubectl-deepseek
 """
 REGISTRY_PATTERN = r"(localhost|[\w-]+(\.[\w-]+)+|[\w-]+(?=:))(:\d+)?(/[a-z0-9]+([._-]+[a-z0-9]+)*)*"
+
+Images = Mapping[str, Sequence[str]]
+"""Maps keys of `IMAGES` to the architectures that a release has of them."""
 
 
 @dataclass(frozen=True)
@@ -137,6 +141,18 @@ def find_program(package: conda_forge.Package) -> Path:
     return Path(shutil.which(name) or binaries.install(Layout.from_environment(), package) / name)
 
 
+def require_programs(packages: Sequence[conda_forge.Package]) -> None:
+    """Download the missing programs. Raise Failure with all their names if the pinned builds do not run here."""
+    missing = [name for package in packages for name in package.executables if not shutil.which(name)]
+    if missing and not host.has_prebuilt_programs():
+        raise Failure(
+            f"The release needs programs that are not in PATH: {', '.join(missing)}."
+            f" Install them, for example with `brew install {' '.join(missing)}`."
+        )
+    for package in packages:
+        find_program(package)
+
+
 def read_version() -> str:
     """Return the project's version. Raise Failure if the chart has a different one."""
     version: str = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
@@ -156,12 +172,26 @@ def check_tag(tag: str, version: str) -> None:
 
 
 def read_architectures() -> list[str]:
-    """Read the variable ARCHITECTURES. The default is the architecture of this machine."""
-    names = os.environ.get("ARCHITECTURES", "").replace(",", " ").split() or [platform.machine()]
+    """Read the variable ARCHITECTURES. The default is that of most GPU nodes, whatever this machine has."""
+    names = os.environ.get("ARCHITECTURES", "").replace(",", " ").split() or ["amd64"]
     names = list(dict.fromkeys(ARCHITECTURES.get(name, name) for name in names))
     if unknown := [name for name in names if name not in ARCHITECTURES.values()]:
         raise Failure(f'Images cannot be built for {unknown[0]}. Set ARCHITECTURES to amd64, arm64 or "amd64 arm64".')
     return names
+
+
+def select_images(architectures: Sequence[str]) -> Images:
+    """Return the images to release. The variable TRAINER skips the trainer image, or limits it to amd64."""
+    choices = {"1": architectures, "0": [], "amd64": [name for name in architectures if name == "amd64"]}
+    choice = os.environ.get("TRAINER") or "1"
+    if choice not in choices:
+        raise Failure(
+            f"TRAINER is {choice!r}. Use 1 to build the trainer image, 0 to skip it, or amd64 to skip it on arm64."
+        )
+    images = {"operator": architectures, "agent": architectures}
+    if choices[choice]:
+        images["trainer"] = choices[choice]
+    return images
 
 
 def select_signing_options(sign: str, registry: Registry) -> list[str]:
@@ -183,9 +213,16 @@ def select_signing_options(sign: str, registry: Registry) -> list[str]:
 
 
 def find_engine(*engines: str) -> str | None:
-    """Return the first of the given container engines, by default of all, that responds, or None."""
+    """Return the first of the given container engines, by default of all, that responds, or None.
+
+    Raise Failure if it cannot build the images.
+    """
     for engine in filter(shutil.which, engines or ENGINES):
         if subprocess.run([engine, "info"], capture_output=True, check=False).returncode == 0:
+            if engine == "docker" and subprocess.run([engine, "buildx", "version"], capture_output=True).returncode:
+                raise Failure(
+                    "Docker has no buildx plugin, which the Dockerfiles need. Install the package docker-buildx."
+                )
             return engine
     return None
 
@@ -221,17 +258,18 @@ def push_image(name: str, dockerfile: Path, defaults: Mapping[str, str], archite
         )
 
 
-def push_images(registry: Registry, tag: str, architecture: str = "") -> None:
-    """Build and push the operator, agent and trainer images."""
-    for name in IMAGES:
-        image = builds.IMAGES[name]
-        # The stage that compiles FusedAdam needs x86-64.
-        defaults = {"CUDA_OPS": "0"} if name == "trainer" and architecture == "arm64" else {}
-        push_image(f"{registry.repository(name)}:{tag}", ROOT / image.dockerfile, defaults, architecture)
+def push_images(registry: Registry, version: str, images: Images) -> None:
+    """Build the images, and push them with the tags VERSION-ARCHITECTURE."""
+    for name, architectures in images.items():
+        dockerfile = ROOT / builds.IMAGES[name].dockerfile
+        for architecture in architectures:
+            # The stage that compiles FusedAdam needs x86-64.
+            defaults = {"CUDA_OPS": "0"} if name == "trainer" and architecture == "arm64" else {}
+            push_image(f"{registry.repository(name)}:{version}-{architecture}", dockerfile, defaults, architecture)
 
 
-def push_index(oras: Path, registry: Registry, repository: str, version: str, architectures: Sequence[str]) -> None:
-    """Join the images with the tags VERSION-ARCHITECTURE under the tag VERSION.
+def push_index(oras: Path, registry: Registry, repository: str, version: str, architectures: Sequence[str]) -> str:
+    """Join the images with the tags VERSION-ARCHITECTURE under the tag VERSION, and return the digest.
 
     ORAS checks the architecture of each.
     """
@@ -249,22 +287,26 @@ def push_index(oras: Path, registry: Registry, repository: str, version: str, ar
     with tempfile.TemporaryDirectory() as directory:
         index = Path(directory, "index.json")
         index.write_text(json.dumps({"schemaVersion": 2, "mediaType": media_type, "manifests": manifests}))
-        run(oras, "manifest", "push", *registry.http_options, f"{repository}:{version}", index)
+        digest = hash_file(index)
+        # A rebuild moves the tag VERSION. Registries may delete an image without a tag, although jobs still use it.
+        for tag in (f"{version}-{digest[:12]}", version):
+            run(oras, "manifest", "push", *registry.http_options, f"{repository}:{tag}", index)
+    return f"sha256:{digest}"
 
 
-def package_chart(helm: str | Path, registry: Registry, version: str, destination: Path) -> Path:
+def package_chart(
+    helm: str | Path, registry: Registry, version: str, destination: Path, digests: Mapping[str, str]
+) -> Path:
     """Package the chart with the registry's images as its defaults, and return the archive."""
-    defaults = {
-        "  repository": registry.repository("operator"),
-        "trainerImage": f"{registry.repository('trainer')}:{version}",
-    }
     with tempfile.TemporaryDirectory() as staging:
-        values = Path(shutil.copytree(CHART, Path(staging, CHART.name)), "values.yaml")
-        text = values.read_text()
-        for key, value in defaults.items():  # A YAML library would drop the comments that `helm show values` prints.
-            text = re.sub(rf"^{key}: .*$", f"{key}: {value}", text, count=1, flags=re.MULTILINE)
-        values.write_text(text)
-        run(helm, "package", values.parent, "--destination", destination)
+        chart = Path(shutil.copytree(CHART, Path(staging, CHART.name)))
+        # The digests are not values, because `helm upgrade --reuse-values` would keep the old ones.
+        (chart / "files" / DIGESTS_FILE).write_text(json.dumps(digests))
+        # A YAML library would drop the comments that `helm show values` prints.
+        values = chart / "values.yaml"
+        line = f"  repository: {registry.repository('operator')}"
+        values.write_text(re.sub(r"(?m)^  repository: .*$", line, values.read_text(), count=1))
+        run(helm, "package", chart, "--destination", destination)
     return destination / f"{CHART.name}-{version}.tgz"
 
 
@@ -301,9 +343,7 @@ def write_checksums(directory: Path) -> Path:
     return checksums
 
 
-def write_sboms(
-    registry: Registry, digests: Mapping[str, str], architectures: Sequence[str], chart: Path, wheel: Path
-) -> None:
+def write_sboms(registry: Registry, digests: Mapping[str, str], images: Images, chart: Path, wheel: Path) -> None:
     """Write an SBOM next to the wheel for the chart, the wheel and each architecture of each image."""
     syft = find_program(SYFT)
     version = read_version()
@@ -313,7 +353,8 @@ def write_sboms(
         naming = [f"--source-name={registry.prefix}/{name}", f"--source-version={version}"]
         run(syft, "scan", *source, *naming, f"--output=spdx-json={sbom}", variables=SYFT_SETTINGS)
 
-    for name in IMAGES.values():
+    for image, architectures in images.items():
+        name = IMAGES[image]
         for architecture in architectures:
             source = f"registry:{registry.prefix}/{name}@{digests[name]}"
             scan(name, f".{architecture}", source, f"--platform=linux/{architecture}")
@@ -326,31 +367,34 @@ def write_sboms(
         scan(WHEEL_REPOSITORY, "", f"dir:{plugin}")
 
 
-def publish(registry: Registry, version: str, architectures: Sequence[str], *, with_sboms: bool) -> None:
+def publish(registry: Registry, version: str, images: Images, *, with_sboms: bool) -> None:
     """Build the chart and the plugin into dist/VERSION, and push them with the indexes of the pushed images."""
     helm = find_program(binaries.HELM)
     oras = find_program(ORAS)
     destination = DIST / version
     shutil.rmtree(destination, ignore_errors=True)
     wheel = build_wheel(destination)
-    chart = package_chart(helm, registry, version, destination)
     package_krew_plugin(wheel, version, os.environ.get("DOWNLOAD_URL", ""))
     wheel_reference = f"{registry.prefix}/{WHEEL_REPOSITORY}:{version}"
     run(oras, "push", *registry.http_options, wheel_reference, wheel.name, cwd=destination)
-    for name in IMAGES:
-        push_index(oras, registry, registry.repository(name), version, architectures)
-    # The chart is last, so it never refers to missing images.
-    run(helm, "push", *registry.http_options, chart, f"oci://{registry.prefix}/charts")
     digests = {
-        name: run(oras, "resolve", *registry.http_options, f"{registry.prefix}/{name}:{version}", capture=True)
-        for name in (*IMAGES.values(), WHEEL_REPOSITORY, CHART_REPOSITORY)
+        IMAGES[name]: push_index(oras, registry, registry.repository(name), version, architectures)
+        for name, architectures in images.items()
     }
+    chart = package_chart(helm, registry, version, destination, digests)
+    run(helm, "push", *registry.http_options, chart, f"oci://{registry.prefix}/charts")
+    for name in (WHEEL_REPOSITORY, CHART_REPOSITORY):
+        digests[name] = run(
+            oras, "resolve", *registry.http_options, f"{registry.prefix}/{name}:{version}", capture=True
+        )
     (destination / DIGESTS_FILE).write_text(json.dumps(digests, indent=2) + "\n")
     if with_sboms:
-        write_sboms(registry, digests, architectures, chart, wheel)
+        write_sboms(registry, digests, images, chart, wheel)
     write_checksums(destination)
     options = " ".join([*registry.http_options, "-n deepseekjob-system --create-namespace"])
-    print_message(f"Published version {version} for {' and '.join(architectures)}. Its files are in dist/{version}.")
+    print_message(f"Published version {version} for {' and '.join(images['agent'])}. Its files are in dist/{version}.")
+    if "trainer" not in images:
+        print_message("This release has no trainer image, so each job must name its own image.")
     print(f"  helm install deepseekjob oci://{registry.prefix}/charts/deepseekjob --version {version} {options}")
     print(f"  oras pull {' '.join([*registry.http_options, wheel_reference])} && pipx install ./{wheel.name}")
 
@@ -360,6 +404,8 @@ def sign(registry: Registry, directory: Path, options: Sequence[str]) -> None:
     cosign = find_program(COSIGN)
     digests = json.loads((directory / DIGESTS_FILE).read_text())
     for name in (*IMAGES.values(), WHEEL_REPOSITORY, CHART_REPOSITORY):
+        if name == IMAGES["trainer"] and name not in digests:
+            continue
         reference = f"{registry.prefix}/{name}@{digests[name]}"
         sboms = sorted(directory.glob(f"{name.replace('/', '-')}.*spdx.json"))
         if not sboms:
@@ -373,19 +419,23 @@ def sign(registry: Registry, directory: Path, options: Sequence[str]) -> None:
 
 
 def release(registry: Registry, steps: Sequence[str] = STEPS) -> None:
-    """Check all settings, and then run the given steps of a release."""
+    """Check all settings and programs, and then run the given steps of a release."""
     version = read_version()
-    architectures = read_architectures()
+    images = select_images(read_architectures())
     check_tag(os.environ.get("RELEASE_TAG", ""), version)
     key = os.environ.get("SIGN")
     signing_options = select_signing_options(key, registry) if key else None
     if signing_options is None and list(steps) == ["sign"]:
         raise Failure("SIGN is not set. Set it to `keyless` or to a key file from `cosign generate-key-pair`.")
+    programs = {"images": [], "publish": [binaries.HELM, ORAS], "sign": []}
+    if key:
+        programs["publish"].append(SYFT)
+        programs["sign"].append(COSIGN)
+    require_programs([package for step in steps for package in programs[step]])
     if "images" in steps:
-        for architecture in architectures:
-            push_images(registry, f"{version}-{architecture}", architecture)
+        push_images(registry, version, images)
     if "publish" in steps:
-        publish(registry, version, architectures, with_sboms=signing_options is not None)
+        publish(registry, version, images, with_sboms=signing_options is not None)
     if "sign" in steps and signing_options is not None:
         sign(registry, DIST / version, signing_options)
 

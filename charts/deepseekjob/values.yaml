@@ -1,21 +1,22 @@
-# Set `image` and `trainerImage` to images that your nodes can pull. The other values are optional.
+# A chart from `make release` names its images by digest and needs no values. Otherwise, set `image` and `trainerImage`.
 
 image:
+  # The agent and trainer images are next to this one, so a mirror needs only this value.
   repository: ciuic/deepseekjob-operator
-  # Defaults to the chart's appVersion.
+  # Selects all three images by this tag instead of their digests. Set it if you copied them with `docker push`, which changes digests.
   tag: ""
-  # An image digest (sha256:...). It takes precedence over the tag.
+  # The digest of another operator image (sha256:...). It takes precedence over the tag.
   digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
 # The image for jobs that do not set spec.image, for example registry.example.com/ml/deepseek-train:0.1.0. It receives the S3
 # credentials of those jobs, so use a registry that you control. Its USER must be a number other than 0.
-# If it is empty, every job must set spec.image.
+# It defaults to the release's trainer image. If there is none, every job must set spec.image.
 trainerImage: ""
 
-# The image from which the agent is copied into every training pod. It defaults to deepseekjob-agent next to image.repository,
-# with the operator's tag. It is pulled with the job's pull secrets. A job keeps its agent image until it is updated or resumed.
+# The image from which the agent is copied into every training pod. It defaults to deepseekjob-agent next to image.repository.
+# It is pulled with the job's pull secrets. A job keeps its agent image until it is updated or resumed.
 agentImage: ""
 
 # With 2, a standby replica takes over when the leader fails, and a PodDisruptionBudget keeps one of them running.

@@ -26,13 +26,42 @@
 {{- printf "%s-agent-server-ca" (include "deepseekjob.fullname" .) -}}
 {{- end -}}
 
+{{- /* The tag of an image. A released chart adds its digest, because nodes do not pull a tag that they already have. */ -}}
+{{- define "deepseekjob.tag" -}}
+{{- $digest := get (.root.Files.Get "files/digests.json" | default "{}" | fromJson) .name -}}
+{{- if .root.Values.image.tag -}}
+{{- .root.Values.image.tag -}}
+{{- else if $digest -}}
+{{- printf "%s@%s" .root.Chart.AppVersion $digest -}}
+{{- else -}}
+{{- .root.Chart.AppVersion -}}
+{{- end -}}
+{{- end -}}
+
+{{- /* An image next to the operator's. */ -}}
+{{- define "deepseekjob.siblingImage" -}}
+{{- printf "%s:%s" (regexReplaceAll "[^/]+$" .root.Values.image.repository .name) (include "deepseekjob.tag" .) -}}
+{{- end -}}
+
+{{- define "deepseekjob.agentImage" -}}
+{{- .Values.agentImage | default (include "deepseekjob.siblingImage" (dict "root" . "name" "deepseekjob-agent")) -}}
+{{- end -}}
+
+{{- define "deepseekjob.trainerImage" -}}
+{{- if .Values.trainerImage -}}
+{{- .Values.trainerImage -}}
+{{- else if hasKey (.Files.Get "files/digests.json" | default "{}" | fromJson) "deepseek-train" -}}
+{{- include "deepseekjob.siblingImage" (dict "root" . "name" "deepseek-train") -}}
+{{- end -}}
+{{- end -}}
+
 {{- define "deepseekjob.image" -}}
 {{- if .Values.image.digest -}}
 {{- printf "%s@%s" .Values.image.repository .Values.image.digest -}}
 {{- else if regexMatch ":[^/]*$" .Values.image.repository -}}
 {{- fail (printf "image.repository is %s; write its tag as image.tag" .Values.image.repository) -}}
 {{- else -}}
-{{- printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) -}}
+{{- printf "%s:%s" .Values.image.repository (include "deepseekjob.tag" (dict "root" . "name" "deepseekjob-operator")) -}}
 {{- end -}}
 {{- end -}}
 
@@ -64,11 +93,6 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- end -}}
 {{- $receivers | toJson -}}
 {{- end -}}
-
-{{- define "deepseekjob.agentImage" -}}
-{{- $repository := regexReplaceAll "[^/]+$" .Values.image.repository "deepseekjob-agent" -}}
-{{- .Values.agentImage | default (printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion)) -}}
-{{- end }}
 
 {{- /* The table of health signals as a JSON list: the administrator's rows, then those of the enabled presets. */}}
 {{- define "deepseekjob.nodeSignals" -}}

@@ -88,7 +88,7 @@ spec:
             - name: CIUIC_AGENT_IMAGE
               value: {{ include "deepseekjob.agentImage" . | quote }}
             - name: CIUIC_TRAINER_IMAGE
-              value: {{ .Values.trainerImage | default "" | quote }}
+              value: {{ include "deepseekjob.trainerImage" . | quote }}
             - name: CIUIC_LOG_LEVEL
               value: {{ .Values.logLevel }}
             {{- if (.Values.alerts).receivers }}

@@ -209,8 +209,11 @@ def index_by_slot(pods: Sequence[Json]) -> dict[int, str]:
 def read_published(cluster: Cluster, annotation: str) -> str:
     """Return a value that the operator has published in an annotation of its Lease. Raises ClientError."""
     with suppress(NotFoundError, ApiRejectedError):
-        if value := get_annotations(cluster.get_object(LEASE_PATH)).get(annotation):
+        published = get_annotations(cluster.get_object(LEASE_PATH))
+        if value := published.get(annotation):
             return value
+        if annotation == names.ANNOTATION_TRAINER_IMAGE and names.ANNOTATION_AGENT_IMAGE in published:
+            raise ClientError("the operator was installed without a trainer image; name one with --image")
     raise ClientError(
         f"this command needs the annotation {annotation} of the operator's Lease, which cannot be read;"
         " `kubectl deepseek doctor` checks the operator"

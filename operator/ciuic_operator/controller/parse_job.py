@@ -41,7 +41,7 @@ from .stored_fields import StoredStatus, read_known_fields, read_status
 MAX_AVOIDED_NODES = 64
 NO_IMAGE = (
     "spec.image is missing and the operator has no default image; set spec.image to your trainer image, or ask an"
-    " administrator to set the chart value trainerImage"
+    " administrator to set the chart value trainerImage or to install a release that was built without TRAINER=0"
 )
 PLACEHOLDER = JobSpec(nodes=1, image="unreadable", command=("unreadable",))
 """No pod is created from this spec, because its job is marked invalid."""
@@ -183,7 +183,8 @@ def _build_job(meta: Mapping[str, Any], status: JobStatus, default_image: str, a
     uses_trainer_image = False
     if not pod_errors:
         own_image = spec.image or find_trainer_container(spec.pod_template or {}).get("image")
-        uses_trainer_image = not own_image or own_image == default_image  # Another tag may be a user's own build.
+        # A job may leave out the chart's digest. Another tag may be a user's own build.
+        uses_trainer_image = not own_image or own_image in (default_image, default_image.partition("@")[0])
         # The recorded image comes before the default, so that a chart upgrade does not mix images within a job.
         if image := own_image or status.image or default_image:
             spec = spec.model_copy(update={"image": image})

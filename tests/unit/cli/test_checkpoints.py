@@ -180,6 +180,10 @@ def test_model_is_exported_in_the_operators_image(checkpoints: Checkpoints, api:
     assert paths == {"/data", "/ciuic-export", "/ciuic/checkpoints"}
     assert container["securityContext"]["runAsUser"] == 7 and "privileged" not in container["securityContext"]
 
+    api.responses[f"GET {LEASE_PATH}"] = (200, {"metadata": {"annotations": {ANNOTATION_AGENT_IMAGE: "agent:1"}}})
+    result = checkpoints("export", "tiny", "pvc://shared/model")
+    assert "without a trainer image" in str(result.exception)
+
 
 def test_files_of_a_script_are_exported_by_the_owner_in_the_agent_image(
     checkpoints: Checkpoints, api: FakeApi, monkeypatch: pytest.MonkeyPatch

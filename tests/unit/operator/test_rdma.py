@@ -25,7 +25,7 @@ SOCKET = TransportUse(transport=Transport.SOCKET, cause="port mlx5_0:1 is down")
 
 
 def build_pod_spec(rdma: Json, image: str | None = None, **fields: Any) -> Json:
-    parsed = parse(body(checkpoint={"path": PATH}, image=image, network={"rdma": rdma}, **fields), "trainer:1")
+    parsed = parse(body(checkpoint={"path": PATH}, image=image, network={"rdma": rdma}, **fields), "trainer:1@sha256:0")
     return dict(build_rank_pod(parsed.job, 0, 0, PLATFORM)["spec"])
 
 

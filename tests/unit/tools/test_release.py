@@ -54,21 +54,46 @@ def test_local_images_have_the_project_version() -> None:
     assert {builds.IMAGES[name].name.split(":")[1] for name in ("operator", "agent")} == {release.read_version()}
 
 
-def test_packaged_chart_refers_to_the_pushed_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    log = tmp_path / "commands.log"
-    engine = tmp_path / "engine"
-    engine.write_text(f'#!/bin/sh\necho "$@" >> {log}\n')
-    engine.chmod(0o755)
-    monkeypatch.setattr(release, "ENGINES", (str(engine),))
-    version = release.read_version()
-    release.push_images(REGISTRY, version)
-    pushed = {line.removeprefix("push ") for line in log.read_text().splitlines() if line.startswith("push ")}
-
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ("", "registry.example.com/ml/{name}:{version}@{digest}"),
+        ("image.repository=corp:5000/deepseekjob-operator", "corp:5000/{name}:{version}@{digest}"),
+        ("image.repository=corp:5000/deepseekjob-operator,image.tag=copy", "corp:5000/{name}:copy"),
+    ],
+)
+@pytest.mark.parametrize("names", [[*release.IMAGES.values()], ["deepseekjob-operator", "deepseekjob-agent"]])
+def test_packaged_chart_uses_digests_unless_a_tag_is_set(
+    values: str, expected: str, names: list[str], tmp_path: Path
+) -> None:
     helm = binaries.install(Layout.from_environment(), binaries.HELM) / "helm"
-    with tarfile.open(release.package_chart(helm, REGISTRY, version, tmp_path)) as archive:
-        values = yaml.safe_load(archive.extractfile("deepseekjob/values.yaml") or "")
-    agent = f"{REGISTRY.prefix}/deepseekjob-agent:{version}"
-    assert pushed == {f"{values['image']['repository']}:{version}", values["trainerImage"], agent}
+    version = release.read_version()
+    digests = {name: f"sha256:{index:064}" for index, name in enumerate(names)}
+    chart = release.package_chart(helm, REGISTRY, version, tmp_path, digests)
+    text = release.run(
+        helm, "template", chart, "--show-only=templates/deployment.yaml", f"--set={values}", capture=True
+    )
+    (container,) = yaml.safe_load(text)["spec"]["template"]["spec"]["containers"]
+    env = {entry["name"]: entry.get("value") for entry in container["env"]}
+    images = filter(None, [container["image"], env["CIUIC_AGENT_IMAGE"], env["CIUIC_TRAINER_IMAGE"]])
+    assert list(images) == [expected.format(name=name, version=version, digest=digests[name]) for name in names]
+
+
+@pytest.mark.parametrize(("value", "built"), [("", ["amd64", "arm64"]), ("amd64", ["amd64"]), ("0", None)])
+def test_trainer_image_is_optional(value: str, built: list[str] | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TRAINER", value)
+    images = release.select_images(["amd64", "arm64"])
+    assert (images.get("trainer"), images["agent"]) == (built, ["amd64", "arm64"])
+
+
+def test_mac_selects_amd64_and_names_missing_programs_before_building(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("platform.machine", lambda: "arm64")
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setenv("SIGN", "keyless")
+    monkeypatch.delattr(release, "push_image")
+    assert release.read_architectures() == ["amd64"]
+    with pytest.raises(Failure, match="brew install helm oras syft cosign"):
+        release.release(REGISTRY)
 
 
 def test_release_has_both_architectures_and_signs_only_digests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,7 +102,7 @@ def test_release_has_both_architectures_and_signs_only_digests(tmp_path: Path, m
 
     def run(*command: str | Path, **_options: object) -> str:
         commands.append(line := " ".join(map(str, command)))
-        if line.startswith("oras manifest push"):
+        if line.startswith("oras manifest push") and str(command[-2]).endswith(f":{release.read_version()}"):
             indexes.append(json.loads(Path(command[-1]).read_text()))
         if line.startswith("syft"):
             Path(line.rpartition("spdx-json=")[2]).touch()
@@ -91,6 +116,7 @@ def test_release_has_both_architectures_and_signs_only_digests(tmp_path: Path, m
     replacements = {"run": run, "build_wheel": build_wheel, "DIST": tmp_path, "find_engine": lambda: "docker"}
     for name, value in (replacements | {"find_program": lambda package: package.executables[0]}).items():
         monkeypatch.setattr(release, name, value)
+    monkeypatch.setattr("tools.host.has_prebuilt_programs", lambda: True)
     monkeypatch.setenv("ARCHITECTURES", "amd64 arm64")
     monkeypatch.setenv("SIGN", "keyless")
     release.release(REGISTRY, ["images", "publish"])
@@ -108,7 +134,7 @@ def test_release_has_both_architectures_and_signs_only_digests(tmp_path: Path, m
         "cosign attest": 8,
         "cosign sign-blob": 1,
     }
-    assert all(line.endswith("@sha256:1") for line in commands[:-1])
+    assert all("@sha256:" in line.split()[-1] for line in commands[:-1])
 
 
 @pytest.mark.parametrize("tag", ["v0.1.1", "0.1.0", "v0.1.0-rc1"])
@@ -120,7 +146,12 @@ def test_tag_must_name_the_version(tag: str) -> None:
 
 @pytest.mark.parametrize(
     ("variable", "message"),
-    [("RELEASE_TAG", "The tag is wrong"), ("SIGN", "not a file"), ("ARCHITECTURES", "built for wrong")],
+    [
+        ("RELEASE_TAG", "The tag is wrong"),
+        ("SIGN", "not a file"),
+        ("ARCHITECTURES", "built for wrong"),
+        ("TRAINER", "0 to skip"),
+    ],
 )
 def test_invalid_settings_fail_before_any_work(variable: str, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(variable, "wrong")
