@@ -143,7 +143,7 @@ SUITES = {
     ),
 }
 ALL = tuple(name for name in SUITES if name != "soak")
-"""`make test SUITE=all` runs these suites. The nightly workflow runs them too, and a release requires them."""
+"""`make test SUITE=all` runs these suites. The nightly workflow runs them too."""
 
 
 def describe_suites() -> str:

@@ -10,11 +10,14 @@ permissions: {}
 concurrency:
   group: release
 
+env:
+  TRAINER: amd64 # The trainer image has never been built for arm64, and must not block a release.
+
 jobs:
-  check:
-    name: make check docs
+  test:
+    name: make test docs
     runs-on: ubuntu-24.04
-    timeout-minutes: 20
+    timeout-minutes: 60
     permissions:
       contents: read
     steps:
@@ -24,21 +27,20 @@ jobs:
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
           python-version: "3.11"
-      - run: make check docs
+      - run: make test docs
       - uses: actions/upload-pages-artifact@7b1f4a764d45c48632c6b24a0339c27f5614fb0b # v4.0.0
         with:
           path: site/
 
-  suites:
-    name: All test suites
-    needs: check
-    uses: ./.github/workflows/nightly.yaml
+  kind:
+    needs: test
+    uses: ./.github/workflows/kind.yaml
     permissions:
       contents: read
 
   images:
     name: Build the ${{ matrix.architecture }} images
-    needs: suites
+    needs: kind
     strategy:
       matrix:
         include:

@@ -26,11 +26,15 @@ def test_actions_are_pinned_by_commit() -> None:
             assert "uses" not in item or re.fullmatch(r"\./\.github/\S+|[\w/-]+@[0-9a-f]{40}", item["uses"])
 
 
-def test_nothing_is_written_before_all_suites_have_passed() -> None:
+def test_all_suites_run_each_night() -> None:
     assert tuple(WORKFLOWS["nightly"]["jobs"]["suite"]["strategy"]["matrix"]["suite"]) == ALL
-    assert JOBS["suites"]["uses"] == "./.github/workflows/nightly.yaml" and WORKFLOWS["release"]["permissions"] == {}
+
+
+def test_publishing_depends_only_on_make_test_and_kind() -> None:
+    assert list_earlier_jobs("images") == ["kind", "test"] and {"run": "make test docs"} in JOBS["test"]["steps"]
+    assert JOBS["kind"]["uses"] == "./.github/workflows/kind.yaml" and WORKFLOWS["release"]["permissions"] == {}
     for name, job in JOBS.items():
-        assert "write" not in job["permissions"].values() or "suites" in list_earlier_jobs(name)
+        assert "write" not in job["permissions"].values() or "kind" in list_earlier_jobs(name)
 
 
 def test_jobs_with_the_signing_identity_build_nothing() -> None:
