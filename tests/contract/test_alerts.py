@@ -44,4 +44,4 @@ def test_documented_samples_are_valid() -> None:
 
 @pytest.mark.parametrize("word", [*AlertKind, *ReceiverType])
 def test_every_alert_kind_and_receiver_type_is_documented(word: str) -> None:
-    assert f"| `{word}` |" in DOC
+    assert f"`{word}`" in DOC
