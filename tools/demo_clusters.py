@@ -115,7 +115,7 @@ class LocalCluster(Cluster):
             ) from None
 
     def prepare(self) -> list[str]:
-        run(*LOCALCLUSTER, "up", "--build-images")
+        run(*LOCALCLUSTER, "up", "--build-images", "--egress")
         layout = Layout.from_environment()
         os.environ["PATH"] = f"{layout.bin}:{os.environ['PATH']}"
         os.environ["KUBECONFIG"] = str(layout.kubeconfig)

@@ -25,6 +25,7 @@ def build_parser() -> argparse.ArgumentParser:
         "--nodes", type=int, metavar="N", help="number of nodes (default: unchanged, or 1 for a new cluster)"
     )
     up.add_argument("--build-images", action="store_true", help="also build the project's images")
+    up.add_argument("--egress", action="store_true", help="give pods the host's DNS and outgoing connections")
     commands.add_parser("check", help="check that this host can run the cluster, without changing anything")
     down = commands.add_parser("down", help="remove the cluster but keep cached binaries and images")
     down.add_argument("--purge", action="store_true", help="delete cached images too")
@@ -97,7 +98,7 @@ def run(layout: Layout, arguments: argparse.Namespace) -> int:
         return 0
     with locking.exclusive(layout):
         if arguments.command == "up":
-            cluster.up(layout, arguments.nodes, arguments.build_images)
+            cluster.up(layout, arguments.nodes, arguments.build_images, has_egress=arguments.egress)
         elif arguments.command == "down":
             cluster.down(layout, arguments.purge)
         elif arguments.command == "start":

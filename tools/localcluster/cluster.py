@@ -31,11 +31,12 @@ from tools.localcluster.layout import BRIDGE_IP, FIRST_NODE, S3_ACCESS_KEY, S3_B
 from tools.localcluster.output import Failure, print_message, progress
 
 
-def up(layout: Layout, node_count: int | None, build_images: bool = False) -> None:
+def up(layout: Layout, node_count: int | None, build_images: bool = False, *, has_egress: bool = False) -> None:
     """Create or repair the cluster and wait until it is ready.
 
     If `node_count` is None, an existing cluster keeps its nodes and a new cluster gets one node. With
-    `build_images`, the project's images are built too, overlapping with any compilation.
+    `build_images`, the project's images are built too, overlapping with any compilation. With `has_egress`, pods
+    can reach what the host can. Tests leave that off, so that they cannot depend on the internet by accident.
     """
     version = binaries.select_cluster_version(layout)
     compiled = [binaries.PAUSE, binaries.BUILDKIT, binaries.VERSITYGW]
@@ -49,7 +50,7 @@ def up(layout: Layout, node_count: int | None, build_images: bool = False) -> No
     with background.prefetch(lambda: binaries.ensure(layout, compiled)):
         packages.ensure(layout, packages.CLUSTER_PACKAGES)
         binaries.ensure(layout, [*binaries.KUBERNETES[version], binaries.select_containerd(version), binaries.PAUSE])
-        _prepare_host(layout, node_count, version)
+        _prepare_host(layout, node_count, version, has_egress=has_egress)
         if build_images:
             _start_components(layout, [components.get_by_name(layout, "containerd")])
             with locking.exclusive(layout, "build-lock"):
@@ -67,7 +68,7 @@ def up(layout: Layout, node_count: int | None, build_images: bool = False) -> No
     print_message(f"The cluster is ready: export KUBECONFIG={layout.kubeconfig} PATH={layout.bin}:$PATH")
 
 
-def _prepare_host(layout: Layout, node_count: int | None, version: str) -> None:
+def _prepare_host(layout: Layout, node_count: int | None, version: str, *, has_egress: bool) -> None:
     """Set up the network, directories, cgroups, certificates and configuration files."""
     network.ensure_bridge(layout)
     network.remove_drop_rules()
@@ -81,7 +82,8 @@ def _prepare_host(layout: Layout, node_count: int | None, version: str) -> None:
         nodes.set_count(layout, node_count)
     cgroups.create(layout.nodes())
     pki.ensure(layout)
-    configs.write(layout, binaries.is_containerd_v1(layout))
+    network.configure_egress(layout, is_enabled=has_egress)
+    configs.write(layout, binaries.is_containerd_v1(layout), has_egress=has_egress)
 
 
 def _start_components(layout: Layout, selected: list[components.Component]) -> None:

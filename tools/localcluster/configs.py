@@ -11,7 +11,13 @@ from tools.localcluster.layout import BRIDGE, BRIDGE_IP, DNS_IP, FIRST_NODE, FIR
 from tools.localcluster.output import Failure
 
 PAUSE_IMAGE = "localhost/pause:1"
-
+HOST_DNS = """\
+.:53 {
+  bind $BRIDGE_IP
+  forward . /etc/resolv.conf
+}
+"""
+"""CoreDNS runs in the host's network, so this also works with a resolver on loopback, such as systemd-resolved."""
 
 PER_NODE_FILES = ("containerd.toml", "kubelet.yaml")
 
@@ -43,9 +49,11 @@ def _build_variables(layout: Layout, node: Node = FIRST_NODE) -> dict[str, str]:
     }
 
 
-def write(layout: Layout, containerd_v1: bool) -> None:
+def write(layout: Layout, containerd_v1: bool, *, has_egress: bool = False) -> None:
     """Render the configuration files of all nodes into `layout.config`."""
     templates = {path.name: path.read_text() for path in (HERE / "config").iterdir()}
+    if has_egress:
+        templates["Corefile"] = templates["Corefile"].replace(".:53", "cluster.local:53 in-addr.arpa:53") + HOST_DNS
     v1_template = templates.pop("containerd-v1.toml")
     if containerd_v1:
         templates["containerd.toml"] = v1_template

@@ -13,7 +13,7 @@ import subprocess
 from ipaddress import IPv4Network
 from pathlib import Path
 
-from tools.localcluster.layout import BRIDGE, BRIDGE_IP, POD_CIDR, Layout
+from tools.localcluster.layout import API_PORT, BRIDGE, BRIDGE_IP, POD_CIDR, Layout
 from tools.localcluster.output import Failure
 
 ALIAS = "deepseekjob:"
@@ -23,6 +23,9 @@ others."""
 IPTABLES_COMMANDS = ("iptables", "ip6tables")
 CLUSTER_CHAINS = re.compile(r"^(KUBE-|CNI-)")
 FORWARD_CHAIN = "CNI-DEEPSEEKJOB"  # The prefix makes `down` remove this chain with the others.
+EGRESS_CHAIN = f"{FORWARD_CHAIN}-EGRESS"
+INPUT_CHAIN = f"{FORWARD_CHAIN}-INPUT"
+PROXY_HEALTH_PORT = 10256
 
 
 def find_owner() -> Path | None:
@@ -77,6 +80,36 @@ def allow_pod_traffic() -> None:
         result = subprocess.run([*iptables, "-I", *rule], capture_output=True, text=True)
         if result.returncode != 0:
             raise Failure(f"Cannot allow traffic between pods: {result.stderr.strip()}. Check that iptables works.")
+
+
+def configure_egress(layout: Layout, *, is_enabled: bool) -> None:
+    """Let pods open connections through the host while other machines cannot reach the cluster, or undo that."""
+    ports = ",".join(map(str, (API_PORT, PROXY_HEALTH_PORT, *(node.kubelet_port for node in layout.nodes()))))
+    chains = {
+        ("filter", "INPUT", INPUT_CHAIN): [
+            "-i lo -j RETURN",
+            f"-i {BRIDGE} -j RETURN",
+            f"-d {BRIDGE_IP} -j DROP",  # Linux answers for each of its addresses on every interface.
+            f"-p tcp -m multiport --dports {ports} -j DROP",
+        ],
+        ("filter", "FORWARD", EGRESS_CHAIN): [
+            f"! -i {BRIDGE} -o {BRIDGE} -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT",
+            f"! -i {BRIDGE} -o {BRIDGE} -j DROP",
+            f"-i {BRIDGE} ! -o {BRIDGE} -j ACCEPT",
+        ],
+        ("nat", "POSTROUTING", EGRESS_CHAIN): [f"-s {POD_CIDR} ! -d {POD_CIDR} -j MASQUERADE"],
+    }
+    for (table, parent, chain), rules in chains.items():
+        script = [f"*{table}", f":{chain} - [0:0]"]  # This creates or empties the chain.
+        if is_enabled:
+            script += [f"-A {chain} {rule}" for rule in rules]
+        jump = subprocess.run(["iptables", "--wait", "-t", table, "-C", parent, "-j", chain], capture_output=True)
+        if jump.returncode != 0:
+            script.append(f"-I {parent} -j {chain}")
+        text = "\n".join([*script, "COMMIT", ""])
+        result = subprocess.run(["iptables-restore", "--wait", "--noflush"], input=text, capture_output=True, text=True)
+        if result.returncode != 0:
+            raise Failure(f"Cannot configure the egress of pods: {result.stderr.strip()}. Check that iptables works.")
 
 
 def delete_interfaces() -> None:
