@@ -171,7 +171,7 @@ def test_warnings_are_shown() -> None:
     warning = {"reason": "AgentUnreachable", "cause": message, "since": at}
     text = render(load_summary("running", warnings=[warning]))
     assert "warning      AgentUnreachable, for 1 min" in text and f"cause        {message}" in text
-    assert "next         kubectl deepseek stop tiny -n cli-rec" in text
+    assert "next         kubectl deepseek logs tiny -n cli-rec" in text
 
 
 @pytest.mark.parametrize(
