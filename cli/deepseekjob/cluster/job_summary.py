@@ -17,8 +17,10 @@ from ciuic_api.names import (
     LABEL_SLOT,
     LABEL_WATCHDOG,
     MAX_REQUEST_CHARACTERS,
+    SPARE,
     parse_node_names,
     parse_slot_label,
+    slot_label,
 )
 from ciuic_api.reasons import Alerting, Reason, suggest_command
 from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State, flatten_fields
@@ -33,6 +35,7 @@ class PodSummary:
     name: str
     slot: int
     incarnation: int
+    """The number with which the pod was created and stores its log. A promoted spare has another one in its label."""
     node: str
     phase: str
     """The most specific pod status available, such as Terminating, ImagePullBackOff or Completed."""
@@ -282,10 +285,11 @@ def _parse_pod(body: Json) -> PodSummary:
     container = get_container_status(body)
     state = container.get("state") or {}
     restarts = container.get("restartCount", 0)
+    number = metadata["name"].rpartition(f"-{slot_label(SPARE)}-")[2]
     return PodSummary(
         name=metadata["name"],
         slot=parse_slot_label(labels.get(LABEL_SLOT)),
-        incarnation=int(labels.get(LABEL_INCARNATION, -1)),
+        incarnation=int(number if number.isdecimal() else labels.get(LABEL_INCARNATION, -1)),
         node=(body.get("spec") or {}).get("nodeName", ""),
         phase=_get_pod_phase(metadata, status, state),
         running="running" in state,

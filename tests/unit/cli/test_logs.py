@@ -152,6 +152,19 @@ def test_deleted_pods_and_old_containers_come_from_the_store(cluster: FakeCluste
         assert [line.text for line in read_archived_log(cluster.archive, RANK_0, tail)] == expected[-(tail or 0) :]
 
 
+def test_promoted_spare_is_read_once(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    container = cluster.start()
+    container.print("[rank 0] once")
+    container.archive()
+    (pod,) = cluster.list_pods({})
+    pod["metadata"]["name"] = "tiny-spare-0"
+    pod["metadata"]["labels"]["ciuic.io/incarnation"] = "1"
+    cluster.next_incarnation = 2
+    monkeypatch.setattr(cluster, "list_pods", lambda _: [pod])
+    monkeypatch.setattr(cluster, "log_lines", lambda *_, **__: iter(container.output))
+    assert cluster.read() == ["once"]
+
+
 def test_unreadable_store_leaves_the_live_log(cluster: FakeCluster) -> None:
     def refuse() -> Any:
         raise ClientError("forbidden")
