@@ -1,11 +1,11 @@
 # A custom script that uses Hugging Face Accelerate with DeepSpeed ZeRO-3. It saves with `save_state`, and after a failure
-# it loads the checkpoint that the job has restored. This example targets the local cluster. On other clusters, set
-# spec.image, checkpoint.path, checkpoint.s3 and the keys in tiny-secret.yaml.
+# it loads the checkpoint that the job has restored.
+# The job uses the default store of its namespace, as in the demo. Without one, set checkpoint.path.
 #
 # The image that `make demo PODS=1` builds has no precompiled DeepSpeed ops. With it, the ranks compile one for a few minutes
 # before the first step. `make images` builds an image that has the op.
 #
-#   kubectl apply -f deploy/examples/tiny-secret.yaml -f deploy/examples/accelerate.yaml
+#   kubectl apply -f deploy/examples/accelerate.yaml
 #   kubectl deepseek logs accelerate --rank 0 --follow
 apiVersion: v1
 kind: ConfigMap
@@ -83,14 +83,6 @@ spec:
   nodes: 2
   accelerator: cpu # nvidia for GPUs
   command: [python, /scripts/train.py, "300", "50", /tmp/output]
-  checkpoint:
-    path: s3://ckpt/demo
-    secretName: tiny-s3
-    s3:
-      # The local cluster's S3 store. Any S3-compatible store works.
-      endpoint: http://10.88.0.1:7070
-      region: us-east-1
-      pathStyle: true
   env:
     - name: OMP_NUM_THREADS
       value: "1"

@@ -1,8 +1,8 @@
 # Runs a custom script instead of the built-in trainer. Scripts written for torchrun work unchanged: RANK, WORLD_SIZE,
-# LOCAL_RANK, MASTER_ADDR and MASTER_PORT are set. This example targets the local cluster. On other clusters, set
-# spec.image, checkpoint.path, checkpoint.s3 and the keys in tiny-secret.yaml.
+# LOCAL_RANK, MASTER_ADDR and MASTER_PORT are set.
+# The job uses the default store of its namespace, as in the demo. Without one, set checkpoint.path.
 #
-#   kubectl apply -f deploy/examples/tiny-secret.yaml -f deploy/examples/custom-script.yaml
+#   kubectl apply -f deploy/examples/custom-script.yaml
 #   kubectl deepseek logs custom-script --rank 0 --follow
 apiVersion: v1
 kind: ConfigMap
@@ -68,9 +68,6 @@ spec:
   command: [python, /scripts/train.py]
   checkpoint:
     directory: /output # where the script saves
-    path: s3://ckpt/demo # where the checkpoints are uploaded
-    secretName: tiny-s3
-    s3: {endpoint: "http://10.88.0.1:7070", region: us-east-1}
   env:
     - name: STEPS
       value: "3000" # about 5 minutes

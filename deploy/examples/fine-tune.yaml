@@ -1,5 +1,5 @@
 # Fine-tunes a published chat model on a CPU. See docs/guides/fine-tune.md.
-# Start it with `kubectl deepseek run -f`, which uploads the data file.
+# Start it with `kubectl deepseek run -f`, which uploads the data file to the default store of the namespace.
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
 metadata:
@@ -13,9 +13,5 @@ spec:
     model: {pretrained: HuggingFaceTB/SmolLM2-135M-Instruct}
     data: {path: ./chat.jsonl}
     learningRate: {peak: 5.0e-5} # above the default, so that this small model memorizes the facts
-  checkpoint:
-    path: s3://ckpt/fine-tune
-    secretName: tiny-s3 # from tiny-secret.yaml
-    s3: {endpoint: "http://10.88.0.1:7070"} # the local cluster's store
   resources:
     requests: {cpu: 500m, memory: 7Gi} # the operator adds the memory for snapshots

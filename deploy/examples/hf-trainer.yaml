@@ -1,8 +1,8 @@
 # An ordinary Hugging Face Trainer script with DeepSpeed ZeRO-3. It needs no shared volume and no code for DeepSeekJob:
-# its checkpoints are uploaded from output_dir, and it resumes after a failure. This example targets the local
-# cluster. On other clusters, set spec.image, checkpoint.path, checkpoint.s3 and the keys in tiny-secret.yaml.
+# its checkpoints are uploaded from output_dir, and it resumes after a failure.
+# The job uses the default store of its namespace, as in the demo. Without one, set checkpoint.path.
 #
-#   kubectl apply -f deploy/examples/tiny-secret.yaml -f deploy/examples/hf-trainer.yaml
+#   kubectl apply -f deploy/examples/hf-trainer.yaml
 #   kubectl deepseek logs hf-trainer --rank 0 --follow
 apiVersion: v1
 kind: ConfigMap
@@ -65,14 +65,6 @@ spec:
   nodes: 2
   accelerator: cpu # nvidia for GPUs
   command: [python, /scripts/train.py, "300", "50", /tmp/output]
-  checkpoint:
-    path: s3://ckpt/demo
-    secretName: tiny-s3
-    s3:
-      # The local cluster's S3 store. Any S3-compatible store works.
-      endpoint: http://10.88.0.1:7070
-      region: us-east-1
-      pathStyle: true
   env:
     - name: OMP_NUM_THREADS
       value: "1"

@@ -1,5 +1,5 @@
 # Trains LoRA adapters for a published chat model on two CPU ranks. See docs/guides/lora.md.
-# Start it with `kubectl deepseek run -f`, which uploads the data file.
+# Start it with `kubectl deepseek run -f`, which uploads the data file to the default store of the namespace.
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
 metadata:
@@ -19,7 +19,3 @@ spec:
     learningRate: {peak: 1.0e-3, warmupSteps: 0}
     snapshots: {everySteps: 2}
     export: {format: Adapter} # or Merged
-  checkpoint:
-    path: s3://ckpt/lora
-    secretName: tiny-s3 # from tiny-secret.yaml
-    s3: {endpoint: "http://10.88.0.1:7070"} # the local cluster's store

@@ -22,6 +22,7 @@ from ciuic_operator.pods.agent import Platform
 from ciuic_operator.pods.builder import build_rank_pod
 from deepseekjob.manifests.validation import parse_submission
 from tests.support import ROOT
+from tools.localcluster.layout import BRIDGE_IP
 from tools.recipes import EXAMPLES, RECIPES, Recipe
 
 FILES = sorted((ROOT / "deploy/examples").rglob("*.yaml"))
@@ -52,7 +53,7 @@ def test_an_example_is_a_valid_job(file: str, document: dict[str, Any]) -> None:
     assert len(document["metadata"]["name"]) <= names.MAX_JOB_NAME
     spec = parse_spec(document)
     assert (spec.training is None) == (spec.command is not None)
-    assert spec.training is None or (spec.checkpoint is not None and spec.checkpoint.path is not None)
+    assert BRIDGE_IP not in str(document) or file == "tiny.yaml"  # The demo replaces the endpoint of this one.
 
 
 def build_pod(document: dict[str, Any]) -> dict[str, Any]:

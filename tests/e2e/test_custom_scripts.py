@@ -9,17 +9,16 @@ import yaml
 from tests.e2e.conftest import Apply
 from tests.support import ROOT
 from tests.support.cluster.commands import Command
-from tests.support.cluster.jobs import SECRET, wait_until
+from tests.support.cluster.jobs import STORE, merge, wait_until
 
 pytestmark = pytest.mark.suite("pods")
 
 
 def example(name: str, kubectl: Command, namespace: str) -> dict[str, Any]:
-    """Apply an example's ConfigMap and Secret, and return its job manifest."""
-    kubectl("apply", "-n", namespace, "-f", "-", stdin=SECRET | {"metadata": {"name": "tiny-s3"}})
+    """Apply an example's ConfigMap, and return its job manifest with a store."""
     config, job = yaml.safe_load_all((ROOT / f"deploy/examples/{name}.yaml").read_text())
     kubectl("apply", "-n", namespace, "-f", "-", stdin=config)
-    return dict(job)
+    return merge(job, {"spec": {"checkpoint": STORE}})
 
 
 def test_torchrun_example_resumes(apply: Apply, kubectl: Command, namespace: str) -> None:

@@ -47,7 +47,7 @@ def fine_tune(
             env = [{"name": "HF_ENDPOINT", "value": mirror.url}, {"name": "OMP_NUM_THREADS", "value": "1"}]
             changes = {
                 "training": {"snapshots": {"everySteps": 10}, **training},
-                "checkpoint": {"path": f"s3://{jobs.S3_BUCKET}/e2e", "run": run_name, "secretName": "s3"},
+                "checkpoint": jobs.STORE | {"run": run_name},
                 "podTemplate": {"spec": {"containers": [{"name": "trainer", "env": env}]}},
             }
             (tmp_path / "job.yaml").write_text(yaml.safe_dump(jobs.merge(example, {"spec": changes})))
