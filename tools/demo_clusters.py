@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tools import release
+from tools import host, release
 from tools.localcluster import builds, preflight
 from tools.localcluster.layout import BRIDGE_IP, S3_PORT, Layout
 from tools.localcluster.output import Failure, print_message
@@ -115,13 +115,14 @@ class LocalCluster(Cluster):
             ) from None
 
     def prepare(self) -> list[str]:
-        run(*LOCALCLUSTER, "up", "--build-images", "--egress")
+        trainer = "cpu-trainer" if host.has_prebuilt_programs() else "trainer"
+        run(*LOCALCLUSTER, "up", f"--build-images={trainer}", "--egress")
         layout = Layout.from_environment()
         os.environ["PATH"] = f"{layout.bin}:{os.environ['PATH']}"
         os.environ["KUBECONFIG"] = str(layout.kubeconfig)
         # A rebuilt image has the same tag, so something else must change to replace the operator's pod.
         marker = f"podAnnotations.demo-run=at-{time.time_ns()}"
-        return [f"trainerImage={builds.IMAGES['trainer'].name}", "chaos.allowed=true", marker]
+        return [f"trainerImage={builds.IMAGES[trainer].name}", "chaos.allowed=true", marker]
 
     def list_shell_commands(self) -> list[str]:
         layout = Layout.from_environment()

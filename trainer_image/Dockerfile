@@ -1,11 +1,14 @@
 # The trainer and its offline commands, with torch, DeepSpeed and transformers. Build it from the repository root:
 #   docker build -f trainer_image/Dockerfile -t ciuic/deepseek-train:latest .
 # For NVIDIA drivers older than 580, add --build-arg CUDA=12.
+# For a small x86-64 image without GPU support, add --build-arg CUDA=none --build-arg CUDA_OPS=0.
 # Optional: --secret id=ca (certificate bundle), --secret id=registry (shell exports for uv and pip) and
 # --build-context wheels=DIR (local packages); none of them ends up in a layer.
 ARG BASE=docker.io/library/debian:bookworm-slim
 ARG CUDA=13
 ARG CUDA_OPS=1
+ARG CONDA_CHANNEL=conda-forge
+ARG RATTLER=py-rattler==0.30.0
 ARG MARCH_X86_64=x86-64-v3
 ARG MARCH_AARCH64=armv8-a
 
@@ -17,9 +20,12 @@ COPY requirements/trainer-cuda12.txt /requirements.txt
 FROM scratch AS lock-cuda13
 COPY requirements/trainer.txt /requirements.txt
 
+FROM scratch AS lock-cudanone
+COPY requirements/demo.txt requirements/conda/demo.lock /
+
 FROM lock-cuda${CUDA} AS lock
 
-FROM ${BASE} AS dependencies
+FROM ${BASE} AS system
 # DeepSpeed and Triton need g++ and python3-dev for JIT compilation. NCCL loads libibverbs for InfiniBand and RoCE.
 # ibverbs-utils, infiniband-diags and perftest are RDMA diagnostic tools. bible-kjv is public-domain sample text.
 ARG PACKAGES="bible-kjv ca-certificates g++ ibverbs-providers ibverbs-utils infiniband-diags iproute2 libibverbs1 \
@@ -28,6 +34,29 @@ RUN dpkg -s ${PACKAGES} >/dev/null 2>&1 || { \
       apt-get update && apt-get install -y --no-install-recommends ${PACKAGES} && rm -rf /var/lib/apt/lists/*; }
 
 ARG UV=uv==0.13.9
+
+FROM system AS libraries-cudanone
+ARG DEEPSPEED_OPS=0
+ARG CONDA_CHANNEL
+ARG RATTLER
+RUN --mount=type=bind,from=lock,target=/run/build/lock \
+    --mount=type=bind,source=trainer_image/install_cpu_torch.py,target=/run/build/install_cpu_torch.py \
+    --mount=type=bind,from=wheels,target=/run/build/wheels \
+    --mount=type=secret,id=registry,target=/run/build/registry \
+    --mount=type=secret,id=ca,target=/run/build/ca \
+    set -eu; \
+    if [ -f /run/build/registry ]; then . /run/build/registry; fi; \
+    if [ -f /run/build/ca ]; then export SSL_CERT_FILE=/run/build/ca PIP_CERT=/run/build/ca MAMBA_SSL_VERIFY=/run/build/ca; fi; \
+    python3 -m venv /tmp/uv; \
+    /tmp/uv/bin/pip install --quiet --no-cache-dir --find-links /run/build/wheels "${UV}" "${RATTLER}"; \
+    HOME=/tmp /tmp/uv/bin/python /run/build/install_cpu_torch.py /run/build/lock/demo.lock "${CONDA_CHANNEL}" /opt/ciuic/venv; \
+    /tmp/uv/bin/uv pip install --python /opt/ciuic/venv/bin/python --no-cache --no-deps --require-hashes \
+      --find-links /run/build/wheels --requirements /run/build/lock/demo.txt; \
+    # This compiles the modules that a job imports, which are a small part of all.
+    HOME=/tmp DS_ACCELERATOR=cpu /opt/ciuic/venv/bin/python -c "import boto3, deepspeed, peft; from transformers import Trainer"; \
+    find /tmp -mindepth 1 -delete
+
+FROM system AS libraries-cuda13
 RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requirements.txt \
     --mount=type=bind,from=wheels,target=/run/build/wheels \
     --mount=type=secret,id=registry,target=/run/build/registry \
@@ -68,6 +97,10 @@ RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requir
       --compile-bytecode --find-links /run/build/wheels --no-build-isolation --requirements /run/build/requirements.txt; \
     rm -rf /tmp/*
 
+# Only the lock file differs.
+FROM libraries-cuda13 AS libraries-cuda12
+
+FROM libraries-cuda${CUDA} AS dependencies
 ENV PATH=/opt/ciuic/venv/bin:$PATH \
     PYTHONPATH=/opt/ciuic/lib \
     PYTHONUNBUFFERED=1 \
@@ -89,8 +122,8 @@ FROM scratch AS cuda-ops-0
 # and needs x86-64, so the local cluster, which has no GPUs, skips it with CUDA_OPS=0.
 FROM dependencies AS cuda-compiler
 ARG CUDA
-ARG CONDA_CHANNEL=conda-forge
-ARG RATTLER=py-rattler==0.30.0
+ARG CONDA_CHANNEL
+ARG RATTLER
 RUN --mount=type=bind,source=trainer_image/deepspeed_ops/download_nvcc.py,target=/run/build/download_nvcc.py \
     --mount=type=bind,from=wheels,target=/run/build/wheels \
     --mount=type=secret,id=registry,target=/run/build/registry \

@@ -24,7 +24,13 @@ def build_parser() -> argparse.ArgumentParser:
     up.add_argument(
         "--nodes", type=int, metavar="N", help="number of nodes (default: unchanged, or 1 for a new cluster)"
     )
-    up.add_argument("--build-images", action="store_true", help="also build the project's images")
+    up.add_argument(
+        "--build-images",
+        nargs="?",
+        const="trainer",
+        choices=("trainer", "cpu-trainer"),
+        help="also build the project's images, with this trainer image",
+    )
     up.add_argument("--egress", action="store_true", help="give pods the host's DNS and outgoing connections")
     commands.add_parser("check", help="check that this host can run the cluster, without changing anything")
     down = commands.add_parser("down", help="remove the cluster but keep cached binaries and images")

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tools.localcluster import background, registries
+from tools.localcluster import background, conda_forge, registries
 from tools.localcluster.images import copy, ctr, ensure_base, exists
 from tools.localcluster.layout import HERE, Layout
 from tools.localcluster.output import Failure, print_message, progress, run_logged
@@ -17,7 +18,7 @@ ROOT = HERE.parent.parent
 # One version of the PyTorch layer takes 6 GB.
 CACHE_MEGABYTES = 8_000
 WITHOUT_OPS = {"CUDA_OPS": "0", "DEEPSPEED_OPS": "0"}
-"""The demo and the tests share one trainer image, without the DeepSpeed ops that take minutes to compile."""
+"""The images of the demo and the tests lack the DeepSpeed ops that take minutes to compile."""
 
 
 @dataclass(frozen=True)
@@ -35,6 +36,9 @@ IMAGES = {
     "operator": Image("ciuic/deepseekjob-operator:0.1.0", "operator/Dockerfile"),
     "agent": Image("ciuic/deepseekjob-agent:0.1.0", "agent/Dockerfile"),
     "trainer": Image("ciuic/deepseek-train:dev", "trainer_image/Dockerfile", local_arguments=WITHOUT_OPS),
+    "cpu-trainer": Image(
+        "ciuic/deepseek-train:cpu", "trainer_image/Dockerfile", local_arguments=WITHOUT_OPS | {"CUDA": "none"}
+    ),
     # This stands in for a user's image in tests. It shares the trainer's library layers but has no project code.
     "stock": Image(
         "ciuic/stock-pytorch:test", "trainer_image/Dockerfile", target="dependencies", local_arguments=WITHOUT_OPS
@@ -90,6 +94,8 @@ def build(
 def build_project_image(layout: Layout, short_name: str, arguments: dict[str, str]) -> None:
     """Build one of `IMAGES` from the repository, then prune its previous versions."""
     image = IMAGES[short_name]
+    if channel := os.environ.get(conda_forge.CHANNEL_VARIABLE):
+        arguments = {"CONDA_CHANNEL": channel} | arguments
     build(layout, image.name, ROOT / image.dockerfile, ROOT, {**image.local_arguments, **arguments}, image.target)
     dangling = find_dangling_images(ctr(layout, "images", "ls"))
     if dangling:
@@ -97,8 +103,8 @@ def build_project_image(layout: Layout, short_name: str, arguments: dict[str, st
     buildctl(layout, "prune", "--keep-storage", str(CACHE_MEGABYTES))
 
 
-def build_project_images(layout: Layout) -> None:
-    """Build the project's images. The small ones are built while the trainer image is building."""
+def build_project_images(layout: Layout, trainer: str) -> None:
+    """Build one of the trainer images, and the small images meanwhile."""
     ensure_base(layout)
 
     def build_small_images() -> None:
@@ -106,8 +112,9 @@ def build_project_images(layout: Layout) -> None:
             build(layout, image.name, ROOT / image.dockerfile, ROOT, {})
 
     with background.prefetch(build_small_images):
-        build_project_image(layout, "trainer", {})
-    build_project_image(layout, "stock", {})
+        build_project_image(layout, trainer, {})
+    if trainer == "trainer":
+        build_project_image(layout, "stock", {})
     build_project_image(layout, "operator", {})
     build_project_image(layout, "agent", {})
 

@@ -31,11 +31,11 @@ from tools.localcluster.layout import BRIDGE_IP, FIRST_NODE, S3_ACCESS_KEY, S3_B
 from tools.localcluster.output import Failure, print_message, progress
 
 
-def up(layout: Layout, node_count: int | None, build_images: bool = False, *, has_egress: bool = False) -> None:
+def up(layout: Layout, node_count: int | None, trainer: str | None = None, *, has_egress: bool = False) -> None:
     """Create or repair the cluster and wait until it is ready.
 
-    If `node_count` is None, an existing cluster keeps its nodes and a new cluster gets one node. With
-    `build_images`, the project's images are built too, overlapping with any compilation. With `has_egress`, pods
+    If `node_count` is None, an existing cluster keeps its nodes and a new cluster gets one node. With the name of a
+    `trainer` image, the project's images are built too, during any compilation. With `has_egress`, pods
     can reach what the host can. Tests leave that off, so that they cannot depend on the internet by accident.
     """
     version = binaries.select_cluster_version(layout)
@@ -51,13 +51,13 @@ def up(layout: Layout, node_count: int | None, build_images: bool = False, *, ha
         packages.ensure(layout, packages.CLUSTER_PACKAGES)
         binaries.ensure(layout, [*binaries.KUBERNETES[version], binaries.select_containerd(version), binaries.PAUSE])
         _prepare_host(layout, node_count, version, has_egress=has_egress)
-        if build_images:
+        if trainer is not None:
             _start_components(layout, [components.get_by_name(layout, "containerd")])
             with locking.exclusive(layout, "build-lock"):
                 images.ensure_base(layout)
                 binaries.ensure(layout, [binaries.BUILDKIT])
                 _start_components(layout, [components.get_by_name(layout, "buildkitd")])
-                builds.build_project_images(layout)
+                builds.build_project_images(layout, trainer)
         binaries.ensure(layout, compiled)
     _start_components(layout, components.list_all(layout))
     builds.distribute_agent_image(layout)
