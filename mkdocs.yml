@@ -94,6 +94,7 @@ nav:
       - reference/glossary.md
       - Changelog: source/CHANGELOG.md
       - Measurements:
+          - measurements/limitations.md
           - measurements/comparison.md
           - measurements/failures.md
           - measurements/benchmarks.md

@@ -33,7 +33,7 @@ UNGUARDED = {REPORT_FILE_ENV: ""}
 LEFT_OUT = """\
   The API server, the operator, the agents, the S3 server and ZeRO-3 were real. They have now stopped.
   There were no images, containers, Helm chart, scheduler, kubelet, pod network or resource limits.
-  The tutorial in docs/quick-start.md needs real pods: run `make demo PODS=1` as root, or `make demo CONTEXT=NAME`."""
+  To fine-tune a model and then try real pods, continue with docs/quick-start.md."""
 
 
 def submit_job(job: Job, store_endpoint: str) -> None:

@@ -1,4 +1,4 @@
-"""Draws the modeled ETTR as horizontal bars, for the READMEs."""
+"""Draws the modeled ETTR as horizontal bars."""
 
 import io
 from collections.abc import Mapping
