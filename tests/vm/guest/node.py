@@ -43,7 +43,7 @@ POD = {
 def prepare_host(version: str) -> None:
     run("ip link set lo up; mount --make-rshared /")
     run("mount -t tmpfs none /var/lib; mount -t tmpfs none /var/log")  # This hides the state of a cluster on the host.
-    cluster._prepare_host(LAYOUT, None, version)
+    cluster._prepare_host(LAYOUT, None, version, has_egress=False)
 
 
 def start_containerd() -> None:
