@@ -156,7 +156,7 @@ class Coordinator:
         return True
 
     def _continue_without(self, silent: Sequence[View]) -> bool:
-        """Return whether the attempt goes on without the pods that had these views, and end it after the last rank."""
+        """Return whether the attempt continues without the pods with these views, and end it after the last rank."""
         if any(view.ending is not Ending.SUCCEEDED for view in silent):
             return False
         self._silent_since = min(self._silent_since, self._clock())

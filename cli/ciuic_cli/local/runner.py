@@ -84,7 +84,7 @@ class Runner:
         self.exit_code = 1
         """The exit code of the program, if its failure has ended the job."""
         self.obstacle: Problem | None = None
-        """What has kept the job from starting. In a cluster, it would wait until a person removes it."""
+        """The reason why the job cannot start. In a cluster, it would wait until a person removes it."""
         self._machine = machine
         self._cluster_uid = machine.read_cluster_uid()
         self._run = machine.get_run(self.job.name)
