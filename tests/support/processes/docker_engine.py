@@ -11,9 +11,9 @@ from pathlib import Path
 
 from tools.localcluster import binaries, locking, packages, registries
 from tools.localcluster.layout import Layout
+from tools.processes.api_server import free_ports
 from tools.processes.waiting import GUARD_SECONDS, until
 
-REGISTRY = "127.0.0.1:5000"
 SUITE = "trixie"  # Debian 12 has no buildx, but it runs these programs of Debian 13.
 PACKAGES = ("docker.io", "docker-cli", "docker-buildx", "containerd")
 REGISTRY_PACKAGE = packages.AptPackage("docker-registry", ("docker-registry",))
@@ -35,6 +35,8 @@ exec unshare --pid --kill-child --mount-proc sh -ec '
 class DockerHost:
     pid: int
     environment: dict[str, str]
+    registry: str
+    """The loopback address of the registry, both for Docker and on the host."""
 
     def attempt(self, *command: str | Path) -> subprocess.CompletedProcess[str]:
         """Run a command where it can reach Docker and the registry."""
@@ -79,7 +81,7 @@ def extract_docker(layout: Layout) -> Path:
 
 @contextmanager
 def run_docker(log: Path) -> Iterator[DockerHost]:
-    """Start Docker and a registry at `REGISTRY`. Builds can reach package mirrors. All data is deleted at the end."""
+    """Start Docker and a registry. Builds can reach package mirrors. All data is deleted at the end."""
     layout = Layout.from_environment()
     packages.ensure(layout, packages.CLUSTER_PACKAGES | {"slirp4netns": "slirp4netns"})
     programs = extract_docker(layout)
@@ -87,9 +89,11 @@ def run_docker(log: Path) -> Iterator[DockerHost]:
         output = stack.enter_context(log.open("w"))
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))  # The path of a socket must be short.
         (directory / "cli-plugins").symlink_to(programs / "libexec/docker/cli-plugins")
+        (port,) = free_ports(1)
+        registry = f"127.0.0.1:{port}"
         storage = {"filesystem": {"rootdirectory": str(directory / "registry")}}
         (directory / "registry.json").write_text(
-            json.dumps({"version": "0.1", "storage": storage, "http": {"addr": REGISTRY}})
+            json.dumps({"version": "0.1", "storage": storage, "http": {"addr": registry}})
         )
         environment = os.environ | {
             "PATH": f"{programs}/bin:{programs}/sbin:{binaries.install(layout, REGISTRY_PACKAGE)}:{os.environ['PATH']}",
@@ -104,7 +108,8 @@ def run_docker(log: Path) -> Iterator[DockerHost]:
             return process.pid
 
         # Only Docker gets the PID namespace and its /proc. Commands that enter the outer namespaces keep the host's.
-        docker = DockerHost(start("unshare", "--net", "--mount", "sh", "-ec", START_SCRIPT), environment)
+        docker = DockerHost(start("unshare", "--net", "--mount", "sh", "-ec", START_SCRIPT), environment, registry)
+        start("docker-registry", "serve", "registry.json")  # This one serves the same files to the host.
         until((directory / "docker.sock").exists)
         start("slirp4netns", "--configure", "--mtu=65520", str(docker.pid), "tap0")
         until(lambda: docker.run("ip", "route", "show", "default"))

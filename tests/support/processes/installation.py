@@ -17,8 +17,8 @@ EXAMPLES = ROOT / "deploy/examples"
 LABEL_EXAMPLE = EXAMPLES / "checkpoint-label.yaml"
 
 
-def run_helm(server: ApiServer, verb: str, *options: str, chart: Path = CHART) -> None:
-    command = [server.helm_path, verb, "deepseekjob", str(chart), *options]
+def run_helm(server: ApiServer, verb: str, *options: str) -> None:
+    command = [server.helm_path, verb, "deepseekjob", str(CHART), *options]
     result = api_server.run_command([*command, "-n", RELEASE_NAMESPACE, "--kubeconfig", str(server.kubeconfig)])
     assert result.returncode == 0, result.stderr
 

@@ -1,0 +1,116 @@
+"""Release with real Docker, install the chart, release a change under the same version, and upgrade.
+
+The local cluster's node pulls the images from the registry, and keeps those of the first release.
+"""
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.conftest import RELEASE, RELEASE_NAMESPACE, VALUES, Apply, Operator
+from tests.e2e.test_chart import assert_untouched
+from tests.support import CHART, ROOT
+from tests.support.cluster.commands import Command
+from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, script
+from tests.support.processes.docker_engine import DockerHost, run_docker
+from tools import release
+from tools.localcluster import images
+from tools.localcluster.layout import Layout
+
+pytestmark = pytest.mark.suite("host")
+
+VERSION = release.read_version()
+PRINT_BUILD = ("-c", "import ciuic.build_name")
+
+
+@pytest.fixture
+def docker(tmp_path: Path) -> Iterator[DockerHost]:
+    """Start Docker with the local cluster's base image, so that no public registry is needed."""
+    layout = Layout.from_environment()
+    archive = tmp_path / "base.tar"
+    images.ctr(layout, "images", "export", str(archive), images.ensure_base(layout))
+    with run_docker(tmp_path / "docker.log") as started:
+        started.run("docker", "load", "--input", archive)
+        archive.unlink()
+        yield started
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """Copy the working tree with the permissions that umask 077 gives."""
+    copy = tmp_path / "checkout"
+    for name in release.run("git", "ls-files", "--cached", "--others", "--exclude-standard", capture=True).splitlines():
+        if (ROOT / name).is_file():
+            (copy / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, copy / name)
+    subprocess.run(["chmod", "-R", "go=", copy], check=True)
+    return copy
+
+
+@pytest.fixture
+def without_installation(helm: Command, operator: Operator) -> Iterator[None]:
+    """Remove the chart of the other tests for the duration of the test."""
+    helm("uninstall", RELEASE, "-n", RELEASE_NAMESPACE, "--wait")
+    yield
+    helm("uninstall", RELEASE, "-n", RELEASE_NAMESPACE, "--wait", check=False)
+    helm("install", RELEASE, str(CHART), "-n", RELEASE_NAMESPACE, "--set", VALUES)
+    operator.wait()
+
+
+def release_build(docker: DockerHost, checkout: Path, build: str) -> None:
+    """Release code that knows the name of its build."""
+    (checkout / "rank/ciuic/build_name.py").write_text(f"print({build!r})\n")
+    variables = (f"REGISTRY={docker.registry}/ml", "TRAINER=0", f"BASE={images.base_name()}")
+    docker.run("make", "-C", checkout, "release", *variables)
+
+
+def read_pod_build(job: TrainingJob, slot: int) -> str:
+    return job.execute(slot, "/ciuic/bin/python", *PRINT_BUILD).strip()
+
+
+def read_image_build(docker: DockerHost, agent_image: str) -> str:
+    return docker.run("docker", "run", "--rm", "--entrypoint=/ciuic/bin/python", agent_image, *PRINT_BUILD)
+
+
+@pytest.mark.usefixtures("without_installation")
+def test_rebuild_reaches_new_jobs_and_leaves_old_ones(
+    docker: DockerHost, checkout: Path, helm: Command, kubectl: Command, operator: Operator, apply: Apply
+) -> None:
+    address = f"oci://{docker.registry}/ml/charts/deepseekjob"
+    chart = (RELEASE, address, "--plain-http", "--version", VERSION, "-n", RELEASE_NAMESPACE, "--wait")
+    release_build(docker, checkout, "first")
+    helm("install", *chart)
+    old = apply(script("old", REPORT_STEPS, image=images.base_name()))
+    old.wait_step(1)
+    assert read_pod_build(old, 0) == "first"
+    old_uids = old.uids()
+
+    release_build(docker, checkout, "second")
+    helm("upgrade", *chart, "--reuse-values")
+    operator.wait()
+    new = apply(script("new", REPORT_STEPS))
+    new.wait("the missing image is explained", lambda status: "TRAINER=0" in status.get("message", ""))
+    new.patch({"image": images.base_name()})
+    new.wait_step(1)
+    assert read_pod_build(new, 0) == "second"
+    in_operator = ("exec", f"deployment/{RELEASE}", "-n", RELEASE_NAMESPACE, "--")
+    assert kubectl(*in_operator, "python", *PRINT_BUILD).stdout.strip() == "second"
+    assert_untouched(old, old_uids)
+
+    old.delete_pod(1)
+    old.wait("it trains again", lambda status: status["state"] == "Running" and status["attempt"] == 2)
+    assert read_pod_build(old, 1) == "first"
+
+    # The old image still has a tag, which protects it from the registry's cleanup.
+    name, _, digest = old.status()["agentImage"].partition("@sha256:")
+    assert read_image_build(docker, f"{name}-{digest[:12]}") == "first"
+
+    # The guide's way into a network without internet access keeps the digest.
+    oras = release.find_program(release.ORAS)
+    carried = f"{checkout.parent}/images:deepseekjob-agent"
+    docker.run(oras, "cp", "--from-plain-http", "--to-oci-layout", name, carried)
+    docker.run(oras, "cp", "--to-plain-http", "--from-oci-layout", carried, name.replace("/ml/", "/internal/") + ",1")
+    assert read_image_build(docker, new.status()["agentImage"].replace("/ml/", "/internal/")) == "second"
