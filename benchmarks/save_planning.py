@@ -5,6 +5,7 @@ messages.
 """
 
 import pickle
+import statistics
 import tempfile
 import time
 from collections.abc import Iterator
@@ -26,6 +27,7 @@ from ciuic.hook.saves.rank_local import rank_local_saves
 from tests.support import ROOT, benchmark_report
 from tests.support.processes.hooked import HookedAttempt
 
+ROUNDS = 3
 RANKS = 64
 SHARD_ROWS = 2
 TARGET_FACTOR = 10
@@ -127,11 +129,19 @@ def run_rank() -> None:
     (root / "results").write_bytes(pickle.dumps({"common": common, "reused": reused, "rank-local": local}))
 
 
-def main() -> None:
+def measure_round() -> dict[str, tuple[float, int]]:
+    """Return the result of `measure_save` for each kind of plan. A new process starts without a cached plan."""
     script = f"import sys; sys.path.append({str(ROOT)!r}); from {__name__} import run_rank; run_rank()"
     with tempfile.TemporaryDirectory(prefix="planning-", dir="/dev/shm") as directory:
         print(HookedAttempt(Path(directory)).run(script, OMP_NUM_THREADS="1"))
-        results = pickle.loads(Path(directory, "results").read_bytes())
+        return dict(pickle.loads(Path(directory, "results").read_bytes()))
+
+
+def main() -> None:
+    rounds = [measure_round() for _ in range(ROUNDS)]
+    results = {}
+    for name, (_, size) in rounds[0].items():
+        results[name] = (statistics.median(result[name][0] for result in rounds), size)
     rows = "".join(f"| {name} | {seconds:.1f} | {size / 1e6:.1f} |\n" for name, (seconds, size) in results.items())
     ratio = results["common"][0] / results["rank-local"][0]
     markdown = f"""## The planning of a sharded save
@@ -139,7 +149,8 @@ def main() -> None:
 Measured with `make bench NAME=save-planning` on {datetime.now(UTC):%Y-%m-%d},
 commit {benchmark_report.get_commit()}: {benchmark_report.describe_machine()}.
 Rank 0 of {RANKS} simulated ranks saves {WEIGHTS} tiny weights, as many as a 70B model has, and their Adam state with
-`torch.distributed.checkpoint`. Each time is one sample. It includes no network and no work of the other ranks.
+`torch.distributed.checkpoint`. Each time is the median of {ROUNDS} samples.
+It includes no network and no work of the other ranks.
 
 | plan | CPU seconds | MB of metadata that each rank loads |
 | --- | --- | --- |

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import statistics
 import tempfile
 import time
 from datetime import UTC, datetime
@@ -17,6 +18,7 @@ from ciuic_store.buffer_tier import BufferTier
 from tests.support import benchmark_report
 from tests.support.builders import agent_config
 
+ROUNDS = 5
 SHARDS = 8
 SHARD_MIB = 160
 MIB = 1024**2
@@ -48,13 +50,16 @@ async def measure_copy_seconds(directory: Path) -> float:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
-        seconds = asyncio.run(measure_copy_seconds(Path(directory)))
+    samples = []
+    for _ in range(ROUNDS):
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+            samples.append(asyncio.run(measure_copy_seconds(Path(directory))))
+    seconds = statistics.median(samples)
     markdown = f"""## Shard transfers: peer
 
-Measured once with `make bench NAME=transfers` on {datetime.now(UTC):%Y-%m-%d},
+Measured with `make bench NAME=transfers` on {datetime.now(UTC):%Y-%m-%d},
 commit {benchmark_report.get_commit()}: {benchmark_report.describe_machine()}.
-A pod moves {SHARDS} shards of {SHARD_MIB} MiB.
+A pod moves {SHARDS} shards of {SHARD_MIB} MiB. The speed is the median of {ROUNDS} copies.
 One process sends and receives over TLS, as each agent in the ring does.
 
 | client | MB/s |
