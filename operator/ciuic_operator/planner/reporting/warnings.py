@@ -427,7 +427,8 @@ def _describe_other_operator(world: World) -> Notice:
     return Notice(
         f"The agents of {names} are bound to another installation of the operator at {addresses}."
         " Training continues, but failures are not detected.",
-        remedy="Suspend and resume the job to move it to this installation.",
+        remedy="Suspend and resume the job to move it to this installation: run `kubectl deepseek stop`, and then"
+        " `kubectl deepseek resume`.",
     )
 
 
