@@ -15,6 +15,7 @@ from ciuic_api.names import (
     LABEL_WATCHDOG,
 )
 from ciuic_api.reasons import WARNINGS, Alerting, Reason, suggest_command
+from ciuic_api.schema import QUANTITY
 from ciuic_api.signatures import SIGNATURES
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.job_class import CLASS_KIND, ClassSpec
@@ -259,7 +260,7 @@ def _format_type(node: dict[str, Any]) -> str:
         return "integer or string"
     if node["type"] == "array":
         return f"list of {_format_type(node['items'])}"
-    if node["type"] == "string" and "pattern" in node:
+    if node.get("pattern") == QUANTITY:
         return "quantity"
     return str(node["type"])
 
