@@ -68,9 +68,7 @@ class ReplaceStragglers(Schema):
     new pod is ready. Without this field, stragglers are only reported. This needs the built-in trainer."""
 
     after_seconds: Annotated[int, bounded(60, 10**7)] = 600
-    """How long a rank must be slow before its pod is replaced."""
-    max_per_day: Annotated[int, bounded(1, 8)] = 2
-    """The maximum number of nodes that are excluded for stragglers within 24 hours."""
+    """How long a rank must be slow before its pod is replaced. A job leaves at most two nodes in 24 hours."""
 
 
 class ExitAction(enum.StrEnum):

@@ -1941,16 +1941,11 @@ spec:
                     properties:
                       afterSeconds:
                         type: integer
-                        description: How long a rank must be slow before its pod is replaced.
+                        description: How long a rank must be slow before its pod is replaced. A job leaves at most two nodes
+                          in 24 hours.
                         default: 600
                         minimum: 60
                         maximum: 10000000
-                      maxPerDay:
-                        type: integer
-                        description: The maximum number of nodes that are excluded for stragglers within 24 hours.
-                        default: 2
-                        minimum: 1
-                        maximum: 8
                   restarts:
                     type: object
                     description: Limits the restarts after failures. Lost nodes and failed init containers count. Drains,

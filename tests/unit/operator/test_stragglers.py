@@ -127,9 +127,11 @@ def test_node_of_a_persistent_straggler_is_excluded_until_it_recovers() -> None:
 
 
 def test_straggler_replacements_are_limited_per_day() -> None:
-    earlier = exclude_node(world(job(), PODS, {}), status(), "old", ExclusionReason.STRAGGLER, "")
-    scenario = Scenario(earlier, ReplaceStragglers(max_per_day=1))
-    assert list_excluded(scenario, 0, 1, 2) == list_excluded(scenario, 9000, 1, 2) == ["old"]
+    earlier = status()
+    for node in ("old1", "old2"):
+        earlier = exclude_node(world(job(), PODS, {}), earlier, node, ExclusionReason.STRAGGLER, "")
+    scenario = Scenario(earlier, ReplaceStragglers())
+    assert list_excluded(scenario, 0, 1, 2) == list_excluded(scenario, 9000, 1, 2) == ["old1", "old2"]
     assert list_excluded(scenario, 90000, 1, 2) == ["node1"]
 
 

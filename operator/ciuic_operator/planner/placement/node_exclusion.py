@@ -206,6 +206,9 @@ def relax_exclusions(status: JobStatus) -> JobStatus:
 
 # Stragglers
 
+MAX_STRAGGLER_NODES = 2
+"""If a job is still slow after it has left this many nodes in a day, the cause is unlikely to be a node."""
+
 
 def update_straggler_exclusions(world: World, status: JobStatus) -> JobStatus:
     """Exclude the node of a persistent straggler, or lift the exclusion if the job recovers before the pod has
@@ -221,7 +224,7 @@ def update_straggler_exclusions(world: World, status: JobStatus) -> JobStatus:
             status, excluded_nodes=tuple(entry for entry in status.excluded_nodes if entry.node not in pending)
         )
     is_persistent = straggler.sustained and seconds_since(straggler.since, world.now) >= policy.after_seconds
-    if pending or not is_persistent or len(replaced) >= policy.max_per_day:
+    if pending or not is_persistent or len(replaced) >= MAX_STRAGGLER_NODES:
         return status
     pod = world.current_pods.get(world.job.find_slot(straggler.rank))
     if pod is None or pod.node is None or any(entry.node == pod.node for entry in status.excluded_nodes):
@@ -239,8 +242,8 @@ def describe_replacement(world: World) -> str:
             " To exclude its node, run `kubectl deepseek avoid-node`."
         )
     return (
-        f"Its pod moves to another node when it has been slow for {policy.after_seconds} s, unless the job has reached"
-        f" watchdog.replaceStragglers.maxPerDay ({policy.max_per_day})."
+        f"Its pod moves to another node when it has been slow for {policy.after_seconds} s, unless the job has left"
+        f" {MAX_STRAGGLER_NODES} slow nodes within 24 hours."
     )
 
 
