@@ -324,13 +324,19 @@ class Cluster:
     def execute(self, pod: str, command: Sequence[str], seconds: float) -> tuple[int, str]:
         """Run a command in the trainer container and return its exit code and output.
 
-        Raises ApiUnreachableError on timeout.
+        Raises ApiUnreachableError on timeout, and ApiRejectedError if the command cannot run.
         """
         channel = self._start_command(pod, command)
         channel.run_forever(timeout=seconds)
-        if channel.returncode is None:
+        try:
+            exit_code = channel.returncode
+        except (KeyError, TypeError, ValueError) as error:  # The client expects an exit code in every status.
+            raise ApiRejectedError(
+                f"pod {pod} returned no exit code, so its container may have ended; check the job's status"
+            ) from error
+        if exit_code is None:
             raise ApiUnreachableError(f"pod {pod} did not respond within {seconds:.0f} s")
-        return channel.returncode, channel.read_all().strip()
+        return exit_code, channel.read_all().strip()
 
     def open_stream(
         self, pod: str, command: Sequence[str], timeout_seconds: float, create_error: Callable[[str], Exception]

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import urllib3
 from kubernetes import client, stream
+from kubernetes.stream.ws_client import WSClient
 
 from ciuic_cli import __main__ as main
 from ciuic_cli.common.console import out
@@ -558,3 +559,12 @@ def test_pods_that_only_share_the_job_label_are_ignored(
     foreign["metadata"]["labels"] |= labels
     monkeypatch.setattr(Cluster, "get_object", lambda *_: {"items": [genuine, foreign]})
     assert Cluster(client.ApiClient(client.Configuration()), "x").list_pods(data["job"]) == [genuine]
+
+
+def test_command_in_an_ended_container_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    status = '{"status": "Failure", "details": {"causes": [{"message": "container not found"}]}}'
+    channel = WSClient.__new__(WSClient)
+    vars(channel).update(_connected=False, _returncode=None, read_channel=lambda _: status)
+    monkeypatch.setattr(Cluster, "_start_command", lambda *_: channel)
+    with pytest.raises(ApiRejectedError, match="its container may have ended"):
+        Cluster(client.ApiClient(client.Configuration()), "x").execute("tiny-0-0", ("true",), 1.0)
