@@ -492,6 +492,20 @@ def _identify_installation(python: Path) -> Path:
     return python.resolve()
 
 
+def _parse_interpreter(script: Path, head: bytes) -> tuple[Path, bytes] | None:
+    """Return the Python that the first bytes of a script name and its options, or None for other programs."""
+    if direct := re.match(rb"#![ \t]*(/\S*/python[\d.]*)( .*)?\s*\n", head):
+        return Path(os.fsdecode(direct[1])), direct[2] or b""
+    # pip, uv and conda start Python through a shell if its path does not fit a shebang, or must be relocatable.
+    wrapped = re.match(rb"""#!/bin/sh\n'''exec' (.*python[\d.]*['"]?)( .*)? "\$0" """, head)
+    if wrapped is None:
+        return None
+    python = Path(os.fsdecode(wrapped[1].translate(None, b"'\"")))
+    if not python.is_absolute():  # The shell computes the script's own directory.
+        python = script.resolve().with_name(python.name)
+    return python, wrapped[2] or b""
+
+
 def copy_console_scripts(python: Path, search_path: str, destination: Path) -> None:
     """Copy the scripts on a PATH that run in the installation of `python`, and make them use the one in
     `destination`."""
@@ -503,11 +517,12 @@ def copy_console_scripts(python: Path, search_path: str, destination: Path) -> N
                 continue
             seen.add(path.name)
             with suppress(OSError), path.open("rb") as file:
-                match = re.fullmatch(rb"#!\s*(/\S*/python[\d.]*)( .*)?\s*", file.readline(256))
-                if match is None or _identify_installation(Path(os.fsdecode(match[1]))) != installation:
+                head = file.read(4096)
+                interpreter = _parse_interpreter(path, head)
+                if interpreter is None or _identify_installation(interpreter[0]) != installation:
                     continue
-                first_line = b"#!%s%s\n" % (bytes(destination / "python"), match[2] or b"")
-                (destination / path.name).write_bytes(first_line + file.read())
+                first_line = b"#!%s%s\n" % (bytes(destination / "python"), interpreter[1])
+                (destination / path.name).write_bytes(first_line + head.partition(b"\n")[2] + file.read())
                 (destination / path.name).chmod(0o755)
 
 
