@@ -572,6 +572,13 @@ def explain_pip_failure(
             f" `{REPLACE_TORCH}` to {name}.",
         )
     missing = re.search(r"No matching distribution found for (.+)", text)
+    if missing and "CERTIFICATE_VERIFY_FAILED" in text:
+        return PreparationError(
+            f"The pod does not trust the certificate of the package index {index}.",
+            "If the index or a proxy has a private CA, put its certificate into the project as ca.crt, and add"
+            " `-e PIP_CERT=/workspace/ca.crt` to `kubectl deepseek run`.",
+            is_permanent=False,
+        )
     broken = re.findall(r"after connection broken by '(\w+)", text)
     if broken and (missing or "Impossible" in text):
         return PreparationError(

@@ -24,3 +24,11 @@ def test_unreachable_index_suggests_local_wheels() -> None:
 )
 def test_only_errors_of_the_project_are_permanent(output: str, is_permanent: bool) -> None:
     assert explain_pip_failure(output.splitlines(), "extra.txt", {}, {}).is_permanent == is_permanent
+
+
+def test_untrusted_certificate_is_no_network_failure() -> None:
+    output = [
+        "WARNING: Retrying after connection broken by 'SSLError([SSL: CERTIFICATE_VERIFY_FAILED])': /simple/six/",
+        "ERROR: No matching distribution found for six",
+    ]
+    assert "PIP_CERT" in (explain_pip_failure(output, "extra.txt", {}, {}).remedy or "")

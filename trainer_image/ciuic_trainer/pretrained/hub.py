@@ -140,9 +140,12 @@ def _explain_errors(model_id: str, kind: str, revision: str | None, field: str) 
         ) from error
     except Exception as error:  # The HTTP and Xet clients raise their own error types.
         cause = " ".join(str(error.__cause__ or error).split())
+        remedy = "check the network and the free disk space, set HF_ENDPOINT to a mirror"
+        if "CERTIFICATE_VERIFY_FAILED" in cause:
+            remedy = "if the server or a proxy has a private CA, set SSL_CERT_FILE to a file with its certificate"
         raise ResourceError(
-            f"{field}: cannot download {model_id} from {endpoint}: {cause}; check the network and the free disk space,"
-            f" set HF_ENDPOINT to a mirror, or copy the {kind} to a volume or S3"
+            f"{field}: cannot download {model_id} from {endpoint}: {cause}; {remedy},"
+            f" or copy the {kind} to a volume or S3"
         ) from error
 
 
