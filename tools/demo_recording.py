@@ -13,6 +13,8 @@ from tools.demo import ROOT
 
 PICTURE = ROOT / "docs/images/demo.svg"
 COLUMNS = 120
+INDENT = " " * 22
+"""A continued line begins below the reason."""
 CHARACTER_PIXELS = 8
 LINE_PIXELS = 19
 SECONDS_PER_LINE = 0.4
@@ -29,7 +31,7 @@ def select_lines(output: str) -> list[str]:
     state: list[str] = []
     for line in re.findall(r"^\d\d:\d\d:\d\d .*", watch, re.MULTILINE):
         if line.split()[1:3] != state:
-            lines.append(textwrap.shorten(line, COLUMNS, placeholder=" ..."))
+            lines += textwrap.wrap(line, COLUMNS, subsequent_indent=INDENT)
         state = line.split()[1:3]
     return [*lines, *summary.rstrip().splitlines()]
 
@@ -40,7 +42,8 @@ def draw_lines(lines: list[str]) -> str:
     parts = [f'<svg xmlns="http://www.w3.org/2000/svg" {size}>', f"<style>{STYLE}</style>"]
     parts.append(f'<rect {size} rx="6" fill="#161b22"/>')
     for number, line in enumerate(lines, 1):
-        color = "#f0b849" if " Restarting " in line else "#e6edf3"
+        if not line.startswith(INDENT):
+            color = "#f0b849" if " Restarting " in line else "#e6edf3"
         style = f"fill: {color}; animation-duration: {(number - 1) * SECONDS_PER_LINE:.1f}s"
         parts.append(f'<text x="12" y="{number * LINE_PIXELS + 4}" style="{style}">{escape(line)}</text>')
     return "\n".join([*parts, "</svg>", ""])
