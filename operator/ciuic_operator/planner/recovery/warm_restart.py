@@ -85,7 +85,7 @@ def _find_obstacle(world: World) -> str | None:
 def _find_delay(world: World) -> str | None:
     for slot, report in sorted(world.reports.items()):
         if report.importing:
-            return f"It waits for the imports of pod {slot}. A ready spare would have done them in advance."
+            return f"Pod {slot} first had to import its libraries. A ready spare would have done that in advance."
     return None
 
 
