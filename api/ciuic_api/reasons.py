@@ -94,9 +94,6 @@ _RESUME_SAME_RUN = "kubectl deepseek restart {job} {n} --same-run"
 _DOCTOR = "kubectl deepseek doctor {job} {n}"
 
 _ANOTHER_RUN = Text("Choose another checkpoint.run.", "请更换 checkpoint.run。")
-_CHECK_FIREWALL = Text(
-    "Check whether a NetworkPolicy or firewall blocks the connection.", "请检查连接是否被 NetworkPolicy 或防火墙阻断。"
-)
 _CHECK_NODE = Text("If this recurs, check the node.", "如果反复出现，请检查该节点。")
 _FIX_ERROR = Text("Find the error in the rank's log and correct it.", "请在该 rank 的日志中查找错误并修正。")
 _FIX_AND_RETRY = Text(
@@ -716,7 +713,10 @@ class Reason(enum.StrEnum):
             " A pod that blocks a restart may be replaced.",
             "运行中的 rank 不会重启，但无法检测训练卡死；若阻塞重启，该 Pod 可能被替换。",
         ),
-        remedy=_CHECK_FIREWALL,
+        remedy=Text(
+            "Check whether a NetworkPolicy or firewall blocks the connection, or the pod gets too little CPU time.",
+            "请检查连接是否被 NetworkPolicy 或防火墙阻断，以及 Pod 是否分不到足够的 CPU。",
+        ),
         command=_ALL_LOGS,
         alert=Alerting.PER_ATTEMPT,
         blocks=True,
@@ -729,7 +729,10 @@ class Reason(enum.StrEnum):
             "The ranks are restarted only if training stalls. A single isolated pod then moves to another node.",
             "仅在训练停滞时重启；若仅一个 Pod 被隔离，该 Pod 将重新调度。",
         ),
-        remedy=_CHECK_FIREWALL,
+        remedy=Text(
+            "Check whether a NetworkPolicy or firewall blocks the connection.",
+            "请检查连接是否被 NetworkPolicy 或防火墙阻断。",
+        ),
         command=_NODE,
         alert=Alerting.PER_ATTEMPT,
     )

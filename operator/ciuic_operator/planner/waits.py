@@ -59,6 +59,7 @@ REMEDIES = {
     ),
     WaitKind.AGENTS: (
         "Check the pods' logs, and whether a NetworkPolicy or firewall blocks the connection to the operator."
+        " On a busy node, set resources.requests.cpu."
     ),
 }
 """These remedies are more specific than the one in the catalog."""
