@@ -144,7 +144,7 @@ async def test_new_pod_fetches_what_it_does_not_load_only_once_it_trains_or_read
 
         await training.train_until(9)
         await training.wait_for_replicas(9)
-        await new_pod.wait_for_log("fetched the large files of the script's last checkpoint")
+        await eventually("the large file has arrived", (own_save / "large_1.bin").exists)
         assert (own_save / "large_1.bin").read_bytes() == b"large" * 2**21
 
         (tmp_path / "read").touch()
