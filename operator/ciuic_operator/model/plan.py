@@ -21,8 +21,10 @@ from ciuic_api.wire.preflight import BenchmarkRequest, ProbeTarget
 from .status import find_warning, get_lineage_tip, replace_warning, set_state, timestamp, update_status
 from .world import Pod, World
 
-TRANSIENT_REASONS = frozenset({Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.PREPARING_PODS})
-"""These reasons describe normal waits of a few seconds. They appear in the job status but do not produce events."""
+REASONS_WITHOUT_EVENT = frozenset(
+    {Reason.WAITING_FOR_AGENTS, Reason.WAITING_FOR_PODS, Reason.PREPARING_PODS, Reason.BACK_OFF}
+)
+"""These waits appear only in the status. They take a few seconds, or the failure's event has announced them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -191,7 +193,7 @@ def make_plan(
     if status.start_time is None:
         status = update_status(status, start_time=timestamp(world.now))
     status = update_status(set_state(status, state, reason, message, world.now, world.job.generation), problem=problem)
-    if before.reason != str(reason) and reason not in TRANSIENT_REASONS:
+    if before.reason != str(reason) and reason not in REASONS_WITHOUT_EVENT:
         actions = (*actions, EmitEvent(reason=reason, message=message))
     return Plan(
         reason=reason,
