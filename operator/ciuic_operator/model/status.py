@@ -85,6 +85,9 @@ def set_state(
         is_true = state in states
         if kind not in existing and not is_true:
             continue  # As in a Job, a condition appears when it first holds.
+        if kind is ConditionType.RECONCILING and not is_true:  # By the convention of kstatus, it is then absent.
+            status = update_status(status, conditions=tuple(item for item in status.conditions if item.type != kind))
+            continue
         # Messages contain counters. Following each change would turn every progress update into an immediate write.
         if existing.get(kind) != (str(is_true), reason):
             status = set_condition(status, kind, Observation(str(is_true), reason, message if is_true else ""), now)
