@@ -17,12 +17,13 @@ from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, script
 from tests.support.processes.docker_engine import DockerHost, run_docker
 from tools import release
-from tools.localcluster import images
+from tools.localcluster import builds, images
 from tools.localcluster.layout import Layout
 
 pytestmark = pytest.mark.suite("host")
 
 VERSION = release.read_version()
+OWN_IMAGE = builds.IMAGES["stock"].name
 PRINT_BUILD = ("-c", "import ciuic.build_name")
 
 
@@ -83,7 +84,7 @@ def test_rebuild_reaches_new_jobs_and_leaves_old_ones(
     chart = (RELEASE, address, "--plain-http", "--version", VERSION, "-n", RELEASE_NAMESPACE, "--wait")
     release_build(docker, checkout, "first")
     helm("install", *chart)
-    old = apply(script("old", REPORT_STEPS, image=images.base_name()))
+    old = apply(script("old", REPORT_STEPS, image=OWN_IMAGE))
     old.wait_step(1)
     assert read_pod_build(old, 0) == "first"
     old_uids = old.uids()
@@ -93,7 +94,7 @@ def test_rebuild_reaches_new_jobs_and_leaves_old_ones(
     operator.wait()
     new = apply(script("new", REPORT_STEPS))
     new.wait("the missing image is explained", lambda status: "TRAINER=0" in status.get("message", ""))
-    new.patch({"image": images.base_name()})
+    new.patch({"image": OWN_IMAGE})
     new.wait_step(1)
     assert read_pod_build(new, 0) == "second"
     in_operator = ("exec", f"deployment/{RELEASE}", "-n", RELEASE_NAMESPACE, "--")
