@@ -52,7 +52,9 @@ class Cluster:
 
         def read_final_status() -> dict[str, Any]:
             status = json.loads(self.kubectl("get", "job", name, "-n", self.namespace, "-o", "json").stdout)["status"]
-            return status if status.get("conditions") else {}
+            # Earlier conditions, such as SuccessCriteriaMet, appear before the last pod is counted.
+            has_ended = any(item["type"] in ("Complete", "Failed") for item in status.get("conditions", ()))
+            return status if has_ended else {}
 
         status = await eventually("the Job ends", read_final_status, pause=2)
         log = self.kubectl("logs", "-n", self.namespace, "-l", f"job-name={name}", check=False).stdout
