@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import sys
+import time
 import uuid
 from contextlib import suppress
 from pathlib import Path
@@ -23,7 +24,7 @@ from tests.support.stacks import install_stack
 from tools.processes.api_server import ApiServer, free_ports, get_jobs_path
 from tools.processes.kubelet import Pods
 from tools.processes.s3_server import S3Server
-from tools.processes.waiting import GUARD_SECONDS, eventually
+from tools.processes.waiting import GUARD_SECONDS, eventually, until
 
 POLL_SECONDS = 2.0
 """Many jobs run at once, so frequent polls would cost more than the jobs."""
@@ -170,12 +171,15 @@ async def _pause_agent(run: Run, job: LiveJob, pods: Pods) -> None:
     """Pause an agent for longer than its peers wait for a lost pod, but not until the operator replaces it."""
     name = _find_faulty_pod(run, job)
     step = run.program.stored_step
-    await eventually("the save is near", lambda: run.count_work() >= step - 2, pause=0.05)
-    pods.agents[name].pause()
-    try:
-        await asyncio.sleep(2 * PEER_WAIT_SECONDS)
-    finally:
+
+    def pause_before_save() -> None:
+        until(lambda: run.count_work() >= step - 2)
+        pods.agents[name].pause()
+        time.sleep(2 * PEER_WAIT_SECONDS)
         pods.agents[name].unpause()
+
+    # Other runs block the event loop, which would move the pause, and extend it until the pod counts as lost.
+    await asyncio.to_thread(pause_before_save)
 
 
 async def _remove_pod(run: Run, job: LiveJob, pods: Pods) -> None:
