@@ -117,6 +117,7 @@ async def test_job_shrinks_and_grows_and_consumes_each_sample_once(
         await eventually("slot 0 is replicated", replicas.list_snapshots, RUN_SECONDS)
         pods.has_capacity = False
         pods.lose("tiny-0-0")
+        await eventually("the loss is noticed", lambda: job.status()["attempt"] > 1, pause=0.5)
         await train_for(job, logs, 5, 2)
         shrunk = job.status()
         assert shrunk["checkpoints"]["restored"]["step"] >= 8, "the store had no checkpoint before the failure"
