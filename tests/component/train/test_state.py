@@ -27,6 +27,8 @@ MAY_DIFFER = {
     r".*\.(applied_pre_backward_ref_cnt|post_backward_callback_graph_task_id)": "backward passes of this process",
     r"evaluation\._order|sources\.\d+\._(tokens|expected|verified)": "read when an evaluation needs it",
     r"checkpoints\._writer\._(commit_task|mapped)": "progress and buffer of the latest snapshot",
+    r"checkpoints\._schedule\._(saves|upload_due_at)": "the times and costs that decide when to save",
+    r"data\._training": "the settings before the data decides the defaults; only its data and model are read",
     r"stepper\.step_hook\._classify": "guard state from before the previous step",
     r"is_legacy_moe|stepper\.balance\._counts_padding": (
         "a run without padding or published routers stores the old version"
