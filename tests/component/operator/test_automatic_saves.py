@@ -174,7 +174,7 @@ async def test_automatic_save_outlives_its_pods_and_a_store_outage(
         assert training.get_checkpoint("lastCommitted") == (23, "Store")
         training.pods.has_capacity = True
         job.kubectl("patch", "dsj", job.name, "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": false}}}')
-        await training.wait_for_resume(3, "an automatic save of step 23 with ['checkpoint-20']")
+        await training.wait_for_resume(3, "an automatic save of step 23 with ['checkpoint-20', 'checkpoint-4']")
 
         await training.train_until(26)
         await training.wait_for_replicas(26)

@@ -66,7 +66,7 @@ async def test_restarts_do_not_fill_the_volume_and_a_full_one_is_no_crash_loop(
     try:
         for step in range(1, 8):
             if step == 5:
-                await eventually("retention", lambda: len(list(volume.rglob("rank-00000"))) == 3)
+                await eventually("retention", lambda: len(list(volume.rglob("chunks/0/*"))) == 3)
                 (volume / "other data").write_bytes(bytes(2 * 2**20))
             (tmp_path / f"save-{step}").touch()
             await wait_for("lastCommitted" if step < 5 else "lastCheckpoint", step)
