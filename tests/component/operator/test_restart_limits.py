@@ -40,7 +40,7 @@ async def test_typo_fails_the_job_the_second_time(launch: Launch, tmp_path: Path
 async def test_missing_program_is_not_retried(launch: Launch) -> None:
     status = await launch.run("no-such-program", nodes=1, ranksPerNode=1, watchdog={})
     assert (status["state"], status["attempt"]) == ("Failed", 1)
-    assert "no-such-program" in status["problem"]["cause"] and "an image that has it" in status["problem"]["remedy"]
+    assert "no-such-program" in status["problem"]["cause"] and "or install it" in status["problem"]["remedy"]
 
 
 @pytest.mark.parametrize("limit", [1, 2])
