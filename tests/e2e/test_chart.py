@@ -24,18 +24,6 @@ def job(apply: Apply) -> TrainingJob:
     return running
 
 
-def assert_untouched(job: TrainingJob, uids: dict[int, str]) -> None:
-    """Assert that all agents have reconnected and that nothing was restarted."""
-    # Any later step must have been reported to the current operator.
-    known = job.status()["internal"].get("highestStep", 0)
-
-    def has_progressed(status: dict[str, Any]) -> bool:
-        return bool(status["internal"].get("highestStep", 0) > known and status["readyPods"] == 2)
-
-    status = job.wait("agents report new steps", has_progressed)
-    assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and job.uids() == uids
-
-
 def test_upgrade_keeps_jobs_running_and_adds_receivers(
     job: TrainingJob, helm: Command, kubectl: Command, operator: Operator
 ) -> None:
@@ -58,7 +46,7 @@ def test_upgrade_keeps_jobs_running_and_adds_receivers(
         helm("upgrade", RELEASE, *chart, "--set-json", f"alerts.receivers={json.dumps([receiver])}")
         operator.wait()
         assert authority() == before, "agents must still trust the CA"
-        assert_untouched(job, uids)
+        job.assert_untouched(uids)
         job.patch({"alerts": [{"receiver": "oncall"}]})
         job.signal_ranks(1)
         wait_until("the new receiver gets an alert", lambda: chat.requests, job.describe)
@@ -76,7 +64,7 @@ def test_reinstall_keeps_jobs_running(job: TrainingJob, helm: Command, kubectl: 
     finally:
         helm("install", RELEASE, str(CHART), "-n", RELEASE_NAMESPACE, "--set", VALUES, check=False)
         operator.wait()
-    assert_untouched(job, uids)
+    job.assert_untouched(uids)
 
 
 OTHER_NAMESPACE = "deepseekjob-elsewhere"

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import RELEASE, RELEASE_NAMESPACE, VALUES, Apply, Operator
-from tests.e2e.test_chart import assert_untouched
 from tests.support import CHART, ROOT
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, script
@@ -99,7 +98,7 @@ def test_rebuild_reaches_new_jobs_and_leaves_old_ones(
     assert read_pod_build(new, 0) == "second"
     in_operator = ("exec", f"deployment/{RELEASE}", "-n", RELEASE_NAMESPACE, "--")
     assert kubectl(*in_operator, "python", *PRINT_BUILD).stdout.strip() == "second"
-    assert_untouched(old, old_uids)
+    old.assert_untouched(old_uids)
 
     old.delete_pod(1)
     old.wait("it trains again", lambda status: status["state"] == "Running" and status["attempt"] == 2)

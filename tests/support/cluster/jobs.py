@@ -178,6 +178,17 @@ class TrainingJob:
     def uids(self) -> dict[int, str]:
         return {slot: pod["metadata"]["uid"] for slot, pod in self.pods().items()}
 
+    def assert_untouched(self, uids: dict[int, str]) -> None:
+        """Assert that the agents of these pods have reconnected and that nothing was restarted."""
+        # Any later step must have been reported to the current operator.
+        known = self.status()["internal"].get("highestStep", 0)
+
+        def has_progressed(status: dict[str, Any]) -> bool:
+            return bool(status["internal"].get("highestStep", 0) > known and status["readyPods"] == len(uids))
+
+        status = self.wait("agents report new steps", has_progressed)
+        assert status["attempt"] == 1 and status["restarts"]["total"] == 0 and self.uids() == uids
+
     def pod_name(self, slot: int) -> str:
         return str(self.pods()[slot]["metadata"]["name"])
 
