@@ -266,7 +266,14 @@ CURRENT_PROGRAMS = (
         varying=("out/*step=11.ckpt",),  # The save that is passed over stays, as in the plain Job.
     ),
     describe_ranking_program("lightning_frozen", "20", "--unfreeze", warning="body.weight"),
-    describe_ranking_program("lightning_last_batch", "20", "--last-batch", warning="not exact. Lightning skips"),
+    describe_ranking_program(
+        "lightning_last_batch",
+        "20",
+        "--last-batch",
+        # The warning is about the script's own save. A slow host would resume exactly from a later, automatic one.
+        checkpoint={"automaticSaves": {"mode": "Disabled"}},
+        warning="not exact. Lightning skips",
+    ),
     describe_framework_program("trainer_patience", "28", script="trainer_early_stop.py"),
     describe_framework_program("trainer_stopped", "test", script="trainer_early_stop.py"),
     describe_framework_program(
