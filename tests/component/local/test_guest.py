@@ -117,8 +117,10 @@ def test_fault_spares_bystanders_and_leaves_nothing(project: Path, fault: str) -
     if fault != "all but the rank":
         wait_until(lambda: not list_leftovers(processes, seen))
 
-    (project / "out.end").touch()
     with start_run(project, *arguments, env=env) as run:
+        # A rank that has outlived its agent would also see the end, and make a later save.
+        wait_until((project / "out.json").exists)
+        (project / "out.end").touch()
         assert run.wait() == 0, run.output
     assert json.loads((project / "out.json").read_text())["first_step"] == 3
     assert not list_leftovers(processes, seen)
