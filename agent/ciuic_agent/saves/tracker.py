@@ -84,6 +84,11 @@ class _File:
     def is_volatile(self) -> bool:
         return self.rewrites >= VOLATILE_CHANGES
 
+    @property
+    def is_database(self) -> bool:
+        """Whether the file stays open for reading and writing, as a database or a mapped file does."""
+        return self.is_in_use and self.access is Access.UPDATE
+
 
 class Tracker:
     """Pass each scan to `observe`, and each checkpoint to `accept`."""
@@ -214,7 +219,8 @@ class Tracker:
             file.is_interrupted = True
             self._note_change(file)
         # A helper process may write a file and exit. The ranks then go on, which they do not after a kill.
-        if file.is_interrupted and (scan.has_failed or not self._has_settled(file)):
+        may_be_cut_off = file.is_interrupted and (scan.has_failed or not self._has_settled(file))
+        if may_be_cut_off and not (scan.has_ended and self._is_saved_database_changed(path, file)):
             return False
         had_stayed_open = file.is_in_use or (file.is_log and file.access is not Access.APPEND)
         file.access = None
@@ -223,6 +229,14 @@ class Tracker:
             file.is_log = file.is_in_use = False
             file.changed_at = scan.now
         return had_stayed_open
+
+    def _is_saved_database_changed(self, path: str, file: _File) -> bool:
+        """Return whether the script has reopened and changed a database that the last checkpoint has in a save.
+
+        Its last version needs a checkpoint, because a restart of pods with several disks goes back to the saved one.
+        """
+        known = self.known.get(path)
+        return file.is_database and known is not None and known.role.is_saved and known.version != file.entry.version
 
     def _classify_open_file(self, path: str, file: _File) -> None:
         scan = self.scan
@@ -398,7 +412,9 @@ class Tracker:
             elif self._is_being_written(path, file):
                 unfinished.add(path)
                 if path in self.previous:
-                    entries[path] = _carry(self.previous[path])
+                    entry = _carry(self.previous[path])
+                    # As a part of a save, this stand-in would replace the database's later versions at a restart.
+                    entries[path] = replace(entry, role=FileRole.OTHER) if file.is_database else entry
             elif path in self._group and path in self._changed:
                 entries[path] = replace(file.entry, role=FileRole.AUXILIARY, step=step)
             else:
@@ -485,11 +501,11 @@ class Tracker:
     def list_unstored(self) -> list[str]:
         """Return the files that have been open for so long that people must know."""
         unstored = []
-        for path, access in self.scan.open_files.items():
+        for path in self.scan.open_files:
             file = self.files.get(path)
             if file is None or file.is_log or self._is_declared(path):
                 continue
-            patience_seconds = QUIET_SECONDS if file.is_in_use and access is Access.UPDATE else PATIENCE_SECONDS
+            patience_seconds = QUIET_SECONDS if file.is_database else PATIENCE_SECONDS
             is_outside_steps = file.is_in_use or self.scan.lowest_step is None
             if is_outside_steps and self.scan.now - file.opened_at > patience_seconds:
                 unstored.append(path)

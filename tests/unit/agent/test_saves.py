@@ -397,6 +397,32 @@ def test_database_that_another_pod_has_stored_does_not_block_later_checkpoints(t
     assert "state.json" in job.read_stored() and job.list_steps() == steps
 
 
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("ending", [Ending.STOPPED, Ending.KILLED])
+@pytest.mark.parametrize("saves_again", [False, True])
+@pytest.mark.parametrize("replaces_pod", [False, True])
+def test_database_that_was_once_part_of_a_save_keeps_its_later_changes(
+    tmp_path: Path, nodes: int, ending: Ending, saves_again: bool, replaces_pod: bool
+) -> None:
+    job = SavingJob(tmp_path, nodes=nodes)
+    script = job.pods[-1].script
+    job.step(1)
+    script.write("study.db", "closed")
+    job.wait()
+    job.step(2, 9)
+    assert job.list_steps() == [1]
+    for step in (3, 4, 5, 6):
+        script.write("study.db", f"trial {step}", keep_open=Access.UPDATE)
+        if saves_again and step == 5:
+            script.write("state.json")
+        job.step(step, 9)
+    job.stop(ending)
+    if replaces_pod:
+        job.replace_pod(nodes - 1)
+    job.start()
+    assert job.pods[-1].read_files()["study.db"] == "trial 6"
+
+
 def test_last_checkpoint_has_a_volatile_file_that_was_open_at_the_last_scan(tmp_path: Path) -> None:
     job = SavingJob(tmp_path)
     for step in range(1, 6):
