@@ -70,7 +70,7 @@ spec:
     directory: /output # where the script saves
   env:
     - name: STEPS
-      value: "3000" # about 5 minutes
+      value: "30000" # about an hour
     - name: OMP_NUM_THREADS
       value: "1"
   resources:
