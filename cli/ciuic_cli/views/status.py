@@ -323,10 +323,10 @@ def _list_checkpoints(job: JobSummary, now: datetime) -> _Rows:
         yield "checkpoints", _join_with_dots(checkpoints)
     if job.stored is not None:
         yield "stored", f"{format_count(job.stored.count, 'checkpoint')}, {format_bytes(job.stored.size_bytes)}"
-    if job.unsaved_steps is not None:
-        yield "at risk", _describe_risk(job, job.unsaved_steps, now)
     if job.is_finished:
         return
+    if job.unsaved_steps is not None:
+        yield "at risk", _describe_risk(job, job.unsaved_steps, now)
     if newest is not None and job.ranks_started:
         yield "on restart", Text(_describe_restart(newest, job.on_restart))
     if job.saves is not None and job.state != State.SUSPENDED:

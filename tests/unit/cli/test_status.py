@@ -120,6 +120,12 @@ def test_time_at_risk_never_includes_a_restart(saved_in: int | None, duration: s
     assert f"at risk      a crash now would lose 6 steps{duration}" in render(summarize_job(body, [])).splitlines()
 
 
+def test_complete_job_has_no_steps_at_risk() -> None:
+    body = load_recording("running")["job"]
+    body["status"] |= {"state": "Complete", "checkpoints": {"unsavedSteps": 0}}
+    assert "at risk" not in render(summarize_job(body, []))
+
+
 def test_excluded_nodes_are_shown_with_the_reason() -> None:
     body = load_recording("running")["job"]
     body["metadata"].setdefault("annotations", {})["ciuic.io/avoid-nodes"] = "node7"
