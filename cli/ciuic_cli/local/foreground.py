@@ -197,6 +197,8 @@ def _report_end(runner: Runner, body: Json, signals: list[int]) -> int:
     next_time = "It has no checkpoint, so the same command starts it again."
     if job.last_committed or job.last_checkpoint:
         next_time = "The same command continues it from its newest checkpoint."
+    elif "command" in body["spec"] and not body["spec"].get("checkpoint", {}).get("directory"):
+        next_time = "No checkpoint is known. If your own loop saves one, name its place with --checkpoint-directory."
     if job.state != State.FAILED:
         print_hint(f"Run {job.name} was stopped. {next_time}", style="magenta")
         return 128 + (signals[0] if signals else signal.SIGTERM)

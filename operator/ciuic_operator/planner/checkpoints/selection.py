@@ -204,6 +204,8 @@ def _decide_without_checkpoint(
     elif status.parent is not None:
         reason = Reason.NO_CHECKPOINT_YET
         message = "No checkpoint is available yet. Restarting from step 0."
+        if local_tier is Tier.DIRECTORY:  # The script may save in a directory that the job does not watch.
+            message = "No checkpoint is known. The script restarts from step 0, unless it finds a save by itself."
     else:
         message = "Starting a new run from step 0."
     return CheckpointSelection(verdict=StartDecision.START, reason=reason, message=message)

@@ -76,7 +76,8 @@ def test_damaged_automatic_save_in_the_store_does_not_fail_a_job_without_own_sav
     failure = RestoreFailure(checkpoint=AUTOMATIC, message="it fails its checksum")
     plan = script.reconcile(quiesced_report(0, 2, restore_failed=failure), training_report(1, 2, 0))
     assert plan.reason is Reason.RESTORE_FAILED
-    assert script.start({}, {}, **stored).reason is Reason.NO_CHECKPOINT_YET
+    plan = script.start({}, {}, **stored)
+    assert plan.reason is Reason.NO_CHECKPOINT_YET and "unless it finds a save by itself" in plan.message
 
 
 @pytest.mark.parametrize(
