@@ -92,6 +92,8 @@ def test_prefetched_shards_outlast_an_outage_and_others_are_awaited(
     first, second = (RemoteFiles(open_tokens(s3), MANIFEST, ShardCache(disk)) for _ in range(2))
     first.prefetch(Split.TRAIN, SHARDS[:3])
     until(lambda: len(list(disk.glob("?" * 32))) == 3)
+    # The thread outlives this test. It would request the shards again in later tests, once the disk is deleted.
+    first.prefetch(Split.TRAIN, ())
     s3.stop()
     assert [second.tokens(shard).tobytes() for shard in SHARDS[:3]] == CONTENTS[:3]
     with ThreadPoolExecutor() as threads:
