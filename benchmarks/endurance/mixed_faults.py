@@ -2,6 +2,9 @@
 
 MINUTES (default 60) sets the planned training time, GAP_SECONDS (default 120) the mean time between two faults, and
 SEED their order. A run of less than an hour only prints its report, and leaves the README's picture as it is.
+
+A shared host is rarely idle for a whole hour. The report therefore leaves out the time of each recovery that other work
+has disturbed, and the totals if any part of the run was disturbed. It always has the counts and the sizes.
 """
 
 import os
@@ -44,6 +47,7 @@ LAST_STEPS = 15
 """No fault starts this close to the end, so that the job does not complete during a fault."""
 OUTAGE_SECONDS = 30
 PICTURE = ROOT / "docs/images/dashboard-script.png"
+DISTURBED = "Not measured: the host was busy"
 
 
 # --- Faults ---
@@ -98,7 +102,8 @@ def plan_faults(seed: int) -> Iterator[tuple[float, Fault, int]]:
 @dataclass(frozen=True)
 class Recovery:
     fault: Fault
-    seconds: float
+    seconds: float | None
+    """None if other work on the host has disturbed the recovery."""
     outcome: str
     lost_steps: int
 
@@ -109,11 +114,21 @@ class Observations:
     recoveries: list[Recovery] = field(default_factory=list)
     pod_uids: set[str] = field(default_factory=set)
     sizes_bytes: dict[str, list[int]] = field(default_factory=dict)
+    was_disturbed: bool = False
+
+    def check_host(self) -> bool:
+        """Return whether the host was free of other work since the last call."""
+        load = host_load.take_disturbance()
+        if load is not None:
+            self.was_disturbed = True
+            print(f"  The host was busy: {load}.", flush=True)
+        return load is None
 
     def record_recovery(self, fault: Fault, seconds: float, status: dict[str, Any]) -> None:
         resume = status["resume"]
         failure = status["failureHistory"][-1]
-        self.recoveries.append(Recovery(fault, seconds, resume["outcome"], failure.get("lostSteps", 0)))
+        valid_seconds = seconds if self.check_host() else None
+        self.recoveries.append(Recovery(fault, valid_seconds, resume["outcome"], failure.get("lostSteps", 0)))
         print(
             f"  {failure['reason']}, then {resume['outcome']} after {seconds:.0f} s. {resume.get('cause', '')}",
             flush=True,
@@ -164,6 +179,7 @@ def inject_faults(job: TrainingJob) -> Observations:
         observations.sample(job)
         print(f"{datetime.now(UTC):%H:%M:%S} step {step}: {fault.name}", flush=True)
         restarts = job.status()["restarts"]["total"] + fault.restarts
+        observations.check_host()
         try:
             started = time.monotonic()
             fault.inject(job, slot)
@@ -192,27 +208,38 @@ def render_results(status: dict[str, Any], observations: Observations) -> list[s
     extra_restarts = status["restarts"]["total"] - sum(fault.restarts for fault in faults)
     extra_pods = len(observations.pod_uids) - len(SLOTS) - sum(fault.replaced_pods for fault in faults)
     outcomes = Counter(recovery.outcome for recovery in observations.recoveries)
+    duration = f"{elapsed_seconds / 60:.1f} minutes"
+    ettr = f"{float(status['progress']['ettr']):.1%}"
+    if observations.was_disturbed:
+        duration = ettr = DISTURBED
     return [
         "| Result | Value |",
         "| --- | --- |",
-        f"| Duration | {STEPS:,} steps in {elapsed_seconds / 60:.1f} minutes |",
+        f"| Steps | {STEPS:,} |",
+        f"| Duration | {duration} |",
         f"| Faults | {', '.join(f'{fault.name}: {faults.count(fault)}' for fault in FAULTS)} |",
         f"| Resumes | {', '.join(f'`{outcome}`: {count}' for outcome, count in outcomes.items())} |",
         f"| Repeated steps | {status['progress'].get('lostSteps', 0)} |",
-        f"| ETTR in the job's status | {float(status['progress']['ettr']):.1%} |",
+        f"| ETTR in the job's status | {ettr} |",
         f"| Restarts without a fault that needs one | {extra_restarts} |",
         f"| Pods replaced without a drain or a lost node | {extra_pods} |",
     ]
 
 
 def render_recoveries(observations: Observations) -> list[str]:
-    lines = ["| Fault | Median recovery | Longest recovery | Most repeated steps |", "| --- | --- | --- | --- |"]
+    lines = [
+        "| Fault | Timed on an idle host | Median recovery | Longest recovery | Most repeated steps |",
+        "| --- | --- | --- | --- | --- |",
+    ]
     for fault in FAULTS:
         recoveries = [recovery for recovery in observations.recoveries if recovery.fault is fault]
-        if recoveries:
-            seconds = [recovery.seconds for recovery in recoveries]
-            lost_steps = max(recovery.lost_steps for recovery in recoveries)
-            lines.append(f"| {fault.name} | {statistics.median(seconds):.0f} s | {max(seconds):.0f} s | {lost_steps} |")
+        if not recoveries:
+            continue
+        seconds = [recovery.seconds for recovery in recoveries if recovery.seconds is not None]
+        median = f"{statistics.median(seconds):.0f} s" if seconds else "none"
+        longest = f"{max(seconds):.0f} s" if seconds else "none"
+        lost_steps = max(recovery.lost_steps for recovery in recoveries)
+        lines.append(f"| {fault.name} | {len(seconds)} of {len(recoveries)} | {median} | {longest} | {lost_steps} |")
     return lines
 
 
@@ -234,8 +261,9 @@ def measure() -> str:
         status = training.wait_for_completion(job)
         observations.pod_uids.update(job.uids().values())
         weights = training.find_weights(job.log())
-        with host_load.ignore_load():  # The browser's short-lived processes can look like other work.
-            save_picture(job)
+        observations.check_host()
+        save_picture(job)
+    host_load.take_disturbance()  # The picture and the cleanup are not timed.
     stored = status["checkpoints"]["stored"]
     checkpoint_megabytes = stored["sizeBytes"] / stored["count"] / 1e6
     lines = [

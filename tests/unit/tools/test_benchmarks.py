@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.__main__ import BENCHMARKS
+from benchmarks.endurance import mixed_faults
 from tests.support import ROOT, host_load
 from tests.support.benchmark_report import merge_sections, write
 from tests.support.host_load import Sample, find_load_before, find_load_during
@@ -84,3 +85,26 @@ def test_only_load_in_an_untimed_part_is_ignored(monkeypatch: pytest.MonkeyPatch
     with host_load.ignore_load():
         monitor.load = "a browser ran"
     assert host_load.take_disturbance() == earlier
+
+
+def test_endurance_report_leaves_out_only_disturbed_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    loads = iter([None, "a compiler ran"])
+    monkeypatch.setattr(host_load, "take_disturbance", lambda: next(loads))
+    status = {
+        "resume": {"outcome": "Verified"},
+        "failureHistory": [{"reason": "RankKilled", "lostSteps": 4}],
+        "restarts": {"total": 2},
+        "progress": {"ettr": "0.9", "lostSteps": 8},
+        "internal": {"goodput": {"marks": [{"elapsedMilliseconds": 60_000}]}},
+    }
+    crash = mixed_faults.FAULTS[0]
+    observations = mixed_faults.Observations()
+
+    observations.record_recovery(crash, 10, status)
+    assert "| ETTR in the job's status | 90.0% |" in mixed_faults.render_results(status, observations)
+
+    observations.record_recovery(crash, 99, status)
+    results = mixed_faults.render_results(status, observations)
+    assert f"| ETTR in the job's status | {mixed_faults.DISTURBED} |" in results
+    assert "| Repeated steps | 8 |" in results
+    assert "| Crash | 1 of 2 | 10 s | 10 s | 4 |" in mixed_faults.render_recoveries(observations)
