@@ -113,6 +113,14 @@ def test_failed_run_continues_from_its_checkpoint(project: Path) -> None:
         assert run.wait() == 0 and "starting from 3\n" in run.output
 
 
+def test_run_without_a_known_checkpoint_says_how_to_declare_one(project: Path) -> None:
+    with start_run(project, "--max-restarts", "0", "--", "python", "train.py", env={"IGNORES_STOP": "1"}) as run:
+        run.wait_until(lambda job: job.step and job.step > 3)
+        os.kill(int((project / "pid").read_text()), signal.SIGKILL)
+        assert run.wait() == 137
+    assert "name its place with --checkpoint-directory" in " ".join(run.output.split())
+
+
 @pytest.mark.parametrize(("options", "starts"), [((), 1), (("--max-restarts", "1"), 2)])
 def test_early_failure_ends_the_command_with_its_code(tmp_path: Path, options: tuple[str, ...], starts: int) -> None:
     result = call(tmp_path, "run", "--local", *options, "--", "sh", "-c", "echo no data | tee -a starts; exit 7")
