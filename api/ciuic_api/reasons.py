@@ -387,8 +387,8 @@ class Reason(enum.StrEnum):
         Severity.WARNING,
         Text("A training process was killed by a signal.", "训练进程被信号终止。"),
         remedy=Text(
-            "Check the rank's last output and, after SIGKILL, the pod's memory limit.",
-            "请检查该 rank 的最后输出；若信号是 SIGKILL，还请检查 Pod 的内存上限。",
+            "Check the rank's last output and, after SIGKILL, whether it ran out of memory.",
+            "请检查该 rank 的最后输出；若信号是 SIGKILL，还请检查它是否耗尽了内存。",
         ),
         command=_DIAGNOSTICS,
     )
