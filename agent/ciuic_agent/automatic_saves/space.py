@@ -19,11 +19,10 @@ from ciuic.system import cgroup_memory
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Finding
 from ciuic_store.file_tier import MAX_PARTS
+from ciuic_store.snapshots.disk import GUEST_DISK_MARGIN_FRACTION, NODE_DISK_MARGIN_FRACTION
 
 MARGIN_FRACTION = 0.1
 """This share of a limit stays free when the job is at its peak and the automatic saves are at theirs."""
-NODE_DISK_MARGIN_FRACTION = 0.2
-"""The kubelet evicts pods when less than 15% of the node's disk is free."""
 SAMPLE_SECONDS = 0.2
 DISK_SCAN_SECONDS = 60.0
 
@@ -137,7 +136,8 @@ class Gauge:
 
     def _measure_disk(self) -> list[Limit]:
         if self._config.is_guest:
-            return [self._measure_volume(Medium.DISK, "the run's disk", MARGIN_FRACTION, "free space on that disk")]
+            remedy = "free space on that disk"
+            return [self._measure_volume(Medium.DISK, "the run's disk", GUEST_DISK_MARGIN_FRACTION, remedy)]
         limits = [
             self._measure_volume(
                 Medium.DISK, "the node's disk", NODE_DISK_MARGIN_FRACTION, "free space on the node's disk"

@@ -230,13 +230,14 @@ class Launcher:
             raise MemoryTierFull("the pod has no room for snapshots")
         if any(path.is_symlink() for path in self.memory_dir.glob("rank-*/buffer-0")):
             return self._snapshot_disk_dir
+        disk_bytes = measure_disk_room(self._snapshot_disk_dir, self._snapshot_limit_bytes, is_guest=config.is_guest)
         layout = choose_snapshot_layout(
             shard_bytes * config.ranks_per_node,
             cgroup_memory.measure_capacity_bytes(config.memory_limit_bytes),
             SnapshotSpace(
                 has_peer=config.memory_peers > 0,
                 volume_bytes=config.memory_tier_bytes or None,
-                disk_bytes=measure_disk_room(self._snapshot_disk_dir, self._snapshot_limit_bytes),
+                disk_bytes=disk_bytes,
             ),
         )
         if not layout.buffers:
@@ -402,6 +403,7 @@ class Launcher:
                 memory_limit_bytes=config.memory_limit_bytes,
                 disk_limit_bytes=self._snapshot_limit_bytes,
                 snapshot_disk_dir=self._snapshot_disk_dir,
+                is_guest=config.is_guest,
                 training_file=training_file,
                 restore=directive.restore.checkpoint if directive.restore else None,
                 skips=_find_link(directive).skipped_samples,

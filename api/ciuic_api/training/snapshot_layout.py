@@ -89,7 +89,8 @@ def describe_snapshot_shortage(shard_bytes: int, free_bytes: int | None, space: 
     peers = " They need half as much if you set training.snapshots.peers to 0." if space.has_peer else ""
     return (
         f"Snapshots need {format_bytes(wanted_bytes)} per rank and do not fit in memory. The disk, of which a fifth"
-        f" must stay free, allows {format_bytes(space.disk_bytes or 0)}. The job takes no snapshots: training pauses"
+        f" (a tenth in a local run) must stay free, allows {format_bytes(space.disk_bytes or 0)}."
+        " The job takes no snapshots: training pauses"
         " while each checkpoint is uploaded, and a restart resumes from the store. Provide more disk space"
         f" (in a cluster, with spec.cache or the ephemeral-storage limit), or {' and '.join(remedies)}.{peers}"
     )

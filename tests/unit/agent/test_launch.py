@@ -2,8 +2,10 @@
 
 import os
 import socket
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,7 +18,7 @@ from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire.agent_config import STORE_KEYS, STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Directive
-from ciuic_store.snapshots.memory_tier import MemoryTier
+from ciuic_store.snapshots.memory_tier import MemoryTier, MemoryTierFull
 from tests.support.builders import agent_config
 from tests.support.processes.ranks import single_rank_env
 from tests.support.shards import open_verified
@@ -164,8 +166,10 @@ def test_resize_frees_old_snapshots_and_survives_a_container_restart(tmp_path: P
 
 
 @pytest.fixture(autouse=True)
-def no_disk_margin(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ciuic_store.snapshots.disk.DISK_MARGIN_FRACTION", 0.0)
+def disk_usage(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    usage = SimpleNamespace(total=100 * 2**30, free=100 * 2**30)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: usage)
+    return usage
 
 
 def create_trainer_launcher(directory: Path, **fields: Any) -> Launcher:
@@ -261,3 +265,19 @@ def test_cleanup_of_the_cache_disk_follows_no_link(tmp_path: Path, planted: str)
         pod.caches.evict()
         pod.free_snapshot_disk()
     assert set(victim.rglob("*")) == paths
+
+
+@pytest.mark.parametrize(
+    ("is_guest", "free_percent", "fits"), [(False, 25, True), (False, 15, False), (True, 15, True), (True, 5, False)]
+)
+def test_only_a_pod_keeps_the_margin_for_evictions(
+    tmp_path: Path, disk_usage: SimpleNamespace, is_guest: bool, free_percent: int, fits: bool
+) -> None:
+    disk_usage.free = disk_usage.total * free_percent // 100
+    launcher = create_trainer_launcher(tmp_path, memory_tier_bytes=1, is_guest=is_guest)
+    tier = launcher.get_tiers(0)[0]
+    with suppress(MemoryTierFull):
+        download(tier)
+    assert tier.is_on_disk() is fits
+    starts = launcher.prepare_ranks(Directive(attempt=1, run=True, slot=1, nodes=2, rendezvous="127.0.0.1:1"))
+    assert RankEnv.from_environ(starts[0].environ).is_guest is is_guest
