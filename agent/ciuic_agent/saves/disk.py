@@ -459,6 +459,20 @@ def copy_file(source: Path, target: Path, *, may_link: bool = False) -> None:
         shutil.copystat(source, target)
 
 
+@contextmanager
+def keep_directory_time(directory: Path) -> Iterator[None]:
+    """Preserve a directory's modification time while the agent adds or removes an entry.
+
+    Scripts order their saves by this time. With `save_total_limit`, the Trainer would otherwise delete a newer save.
+    """
+    status = directory.stat()
+    try:
+        yield
+    finally:
+        with suppress(OSError):  # Some mounts cannot set times.
+            os.utime(directory, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
 def move_file(source: Path, target: Path) -> None:
     """Rename a file, or copy and delete it on a mount that cannot rename."""
     target.parent.mkdir(parents=True, exist_ok=True)

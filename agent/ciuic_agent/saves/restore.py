@@ -22,7 +22,7 @@ from pathlib import Path
 
 import msgspec
 
-from ciuic_agent.saves.disk import Disk, move_file
+from ciuic_agent.saves.disk import Disk, keep_directory_time, move_file
 from ciuic_agent.saves.patterns import Declarations, is_pointer
 from ciuic_agent.saves.plan import RestoredFile, RestorePlan, create_files
 from ciuic_agent.saves.staging import StagingArea
@@ -231,7 +231,8 @@ class Preparer:
         """Delete the unchanged copies of other pods' files that the checkpoint has no longer, or in another version."""
         for path, version in self._disk.journal.copies.items():
             if read_version(path) == version and (path not in self._files or self._differs(path)):
-                Path(path).unlink()
+                with keep_directory_time(Path(path).parent):
+                    Path(path).unlink()
                 self._remove_empty_parents(path)
 
     def _remove_empty_parents(self, path: str) -> None:
@@ -239,7 +240,8 @@ class Preparer:
             for parent in Path(path).parents:
                 if self._disk.find_root(str(parent)) in (None, str(parent)):
                     return
-                parent.rmdir()
+                with keep_directory_time(parent.parent):
+                    parent.rmdir()
 
     # --- Moving aside ---
 
@@ -298,7 +300,8 @@ class Preparer:
         # Scripts find their newest save by the times of its files or its directory.
         for path in sorted(fetched, key=lambda path: self._files[path].entry.version.modified_ns):
             move_file(fetched[path], Path(path))
-        self._restore_directory_times(_list_ancestors({path.rpartition("/")[0] for path in fetched}))
+        folders = {path.rpartition("/")[0] for path in (*fetched, *self.unfetched)}
+        self._restore_directory_times(_list_ancestors(folders))
 
     def _restore_directory_times(self, directories: Set[Path]) -> None:
         """Give each directory below a root the time of its newest file."""

@@ -823,6 +823,45 @@ def test_restart_does_not_wait_for_older_saves_and_does_not_take_them_for_delete
     assert job.pods[0].read_files() == job.read_stored()
 
 
+def list_saves_by_time(root: Path) -> list[str]:
+    """Order the saves as the Trainer does before it deletes the oldest."""
+    return [path.name for path in sorted(root.glob("checkpoint-*"), key=lambda path: path.stat().st_mtime_ns)]
+
+
+def test_older_saves_stay_older_before_and_after_their_download(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    for step in (80, 90, 100, 110):
+        save_with_framework(job, step, BLOCK_BYTES + 1)
+    expected = [f"checkpoint-{step}" for step in (80, 90, 100, 110)]
+    job.replace_pod()
+    job.start()
+    assert list_saves_by_time(job.script.root) == expected
+
+    restarted = job.pods[0].saves.attempt
+    assert restarted is not None
+    restarted._loaded = None  # The ranks have resumed.
+    restarted._fetch_unfetched(tmp_path)
+    assert len(job.pods[0].read_files()) == len(expected)
+    assert list_saves_by_time(job.script.root) == expected
+
+
+@pytest.mark.parametrize("name", ["state-{slot}", "rank-{slot}/state"])
+def test_older_save_stays_older_when_the_copies_of_other_pods_leave_it(tmp_path: Path, name: str) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    for step in (10, 20):
+        for slot, pod in enumerate(job.pods):
+            stage = TrainingStage("1", "Test", str(pod.root))
+            pod.script.report(steps=(step,), reports_saves=True, is_stage_running=True, stages=(stage,))
+            with pod.script.saving(f"checkpoint-{step}", Scope.RANK):
+                pod.script.write(f"checkpoint-{step}/{name.format(slot=slot)}")
+        job.wait()
+        job.end()
+        job.start()
+        assert f"checkpoint-{step}/{name.format(slot=1)}" in job.pods[0].read_files()
+    assert f"checkpoint-10/{name.format(slot=1)}" not in job.pods[0].read_files()
+    assert list_saves_by_time(job.script.root) == ["checkpoint-10", "checkpoint-20"]
+
+
 def test_newest_save_is_committed_before_the_skipped_ones_are_uploaded(tmp_path: Path) -> None:
     job = SavingJob(tmp_path)
     job.is_store_up = False
