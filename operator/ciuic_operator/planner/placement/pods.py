@@ -150,7 +150,7 @@ def apply_node_exclusions(world: World) -> Plan | None:
         return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True)
     misplaced = keep_pods_without_destination(world, list_pods_to_move(world))
     misplaced += [pod for pod in world.current_pods.values() if pod.node is None and pod.excluded_nodes != excluded]
-    cause = f"of the job's node exclusions (excluded nodes: {', '.join(excluded) or 'none'})"
+    cause = f"the nodes that the job can use have changed (excluded nodes: {', '.join(excluded) or 'none'})"
     return replace_idle_pods(world, misplaced, cause)
 
 
