@@ -46,6 +46,8 @@ SAVE_STEPS = STEPS // 6
 LAST_STEPS = 15
 """No fault starts this close to the end, so that the job does not complete during a fault."""
 OUTAGE_SECONDS = 30
+CHECKPOINT_MEGABYTES = 539
+"""The model of `train.py` has 44.9 million parameters, and a checkpoint has 12 bytes for each."""
 PICTURE = ROOT / "docs/images/dashboard-script.png"
 DISTURBED = "Not measured: the host was busy"
 
@@ -264,8 +266,6 @@ def measure() -> str:
         observations.check_host()
         save_picture(job)
     host_load.take_disturbance()  # The picture and the cleanup are not timed.
-    stored = status["checkpoints"]["stored"]
-    checkpoint_megabytes = stored["sizeBytes"] / stored["count"] / 1e6
     lines = [
         "## Endurance of an unmodified script",
         "",
@@ -273,7 +273,7 @@ def measure() -> str:
         "A [Trainer script](../../benchmarks/endurance/train.py) runs under `torchrun` in two pods, with default"
         " settings.",
         "Its namespace has restricted Pod Security, a quota that the job fills, and a sidecar that ignores SIGTERM.",
-        f"The script uses DDP, so each pod holds and restores the whole checkpoint of {checkpoint_megabytes:.0f} MB.",
+        f"The script uses DDP, so each pod holds and restores the whole checkpoint of {CHECKPOINT_MEGABYTES} MB.",
         f"It saves every {SAVE_STEPS} steps, and each step sleeps for {SLEEP_SECONDS:g} s in place of a large model's"
         " computation.",
         "",
