@@ -15,7 +15,7 @@ from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
 from ciuic_agent.ranks.unprotected_saves import UnprotectedSaves
 from ciuic_agent.saves.coordinator import SILENCE_SECONDS, Assignment, Coordinator, Orders, Proposal, WatcherEndpoint
-from ciuic_agent.saves.disk import MAX_FILES, is_awaited, keep_directory_time, move_file
+from ciuic_agent.saves.disk import MAX_FILES, is_awaited, move_file
 from ciuic_agent.saves.plan import RangeServer
 from ciuic_agent.saves.preparation import Preparation
 from ciuic_agent.saves.processes import ProcessObserver
@@ -391,8 +391,8 @@ class Attempt:
                 with self._disk.access():
                     for path, temporary in fetched.items():
                         if not self.is_final and path in unfetched and is_awaited(path):
-                            with keep_directory_time(Path(path).parent):
-                                move_file(temporary, Path(path))
+                            move_file(temporary, Path(path))
+                            self.preparation.preparer.restore_directory_times([Path(path).parent])
                         temporary.unlink(missing_ok=True)
                 return
             except StoreUnreachableError:  # The uploader reports outages, and training must not wait for their end.

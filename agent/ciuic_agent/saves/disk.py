@@ -461,7 +461,7 @@ def copy_file(source: Path, target: Path, *, may_link: bool = False) -> None:
 
 @contextmanager
 def keep_directory_time(directory: Path) -> Iterator[None]:
-    """Preserve a directory's modification time while the agent adds or removes an entry.
+    """Preserve a directory's modification time while the first pod of a volume removes an entry.
 
     Scripts order their saves by this time. With `save_total_limit`, the Trainer would otherwise delete a newer save.
     """

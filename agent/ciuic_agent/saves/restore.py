@@ -18,6 +18,7 @@ import shutil
 import time
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 
 import msgspec
@@ -301,22 +302,30 @@ class Preparer:
         for path in sorted(fetched, key=lambda path: self._files[path].entry.version.modified_ns):
             move_file(fetched[path], Path(path))
         folders = {path.rpartition("/")[0] for path in (*fetched, *self.unfetched)}
-        self._restore_directory_times(_list_ancestors(folders))
+        self.restore_directory_times(_list_ancestors(folders))
 
-    def _restore_directory_times(self, directories: Set[Path]) -> None:
-        """Give each directory below a root the time of its newest file."""
-        newest_ns: dict[str, int] = {}
-        for path, file in self._files.items() if directories else ():
-            folder = path.rpartition("/")[0]
-            newest_ns[folder] = max(newest_ns.get(folder, 0), file.entry.version.modified_ns)
-        times_ns: dict[Path, int] = {}
-        for folder, time_ns in newest_ns.items():
-            for parent in directories & _list_ancestors([folder]):
-                times_ns[parent] = max(times_ns.get(parent, 0), time_ns)
+    def restore_directory_times(self, directories: Iterable[Path]) -> None:
+        """Give each directory below a root the time of its newest file in the checkpoint.
+
+        Call this after adding files. The result does not depend on what other pods on the volume add meanwhile.
+        """
+        times_ns = {directory: self._directory_times_ns.get(directory, 0) for directory in directories}
         for directory in sorted(times_ns, key=times_ns.__getitem__):
             if times_ns[directory] and self._disk.find_root(str(directory.parent)):
                 with suppress(OSError):
                     os.utime(directory, ns=(times_ns[directory],) * 2)
+
+    @cached_property
+    def _directory_times_ns(self) -> dict[Path, int]:
+        newest_ns: dict[str, int] = {}
+        for path, file in self._files.items():
+            folder = path.rpartition("/")[0]
+            newest_ns[folder] = max(newest_ns.get(folder, 0), file.entry.version.modified_ns)
+        times_ns: dict[Path, int] = {}
+        for folder, time_ns in newest_ns.items():
+            for parent in _list_ancestors([folder]):
+                times_ns[parent] = max(times_ns.get(parent, 0), time_ns)
+        return times_ns
 
     def fetch(self, paths: Sequence[str]) -> dict[str, Path]:
         """Create files under temporary names. After an error, another call continues where this one has stopped."""

@@ -840,6 +840,7 @@ def test_older_saves_stay_older_before_and_after_their_download(tmp_path: Path) 
     restarted = job.pods[0].saves.attempt
     assert restarted is not None
     restarted._loaded = None  # The ranks have resumed.
+    os.utime(job.script.root / "checkpoint-80")  # Another pod on the volume is just adding its file.
     restarted._fetch_unfetched(tmp_path)
     assert len(job.pods[0].read_files()) == len(expected)
     assert list_saves_by_time(job.script.root) == expected
