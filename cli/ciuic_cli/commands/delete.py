@@ -94,7 +94,7 @@ def _delete_job(cluster: Cluster, body: Json) -> None:
     job = summarize_job(body)
     location = RunLocation.from_job(body)
     if isinstance(cluster, Machine) and not cluster.get_run(name).is_running():
-        from ciuic_cli.local.foreground import remove_hidden_files  # Only Linux can import the agent.
+        from ciuic_cli.local.run import remove_hidden_files  # Only Linux can import the agent.
 
         remove_hidden_files(cluster.get_run(name))
     Job(cluster, name).delete()

@@ -226,7 +226,7 @@ def _run_locally(task: Task, alerts: Path | None, dry_run_format: OutputFormat |
     machine = Machine(find_root())
     job = build_local_job(task, machine.root)
     if dry_run_format is None:
-        return run_in_foreground(machine, job, alerts, is_resume_forced=task.resume is not None)
+        return run_in_foreground(machine, job, alerts)
     if dry_run_format is not OutputFormat.TABLE:
         print_data(job.body, dry_run_format)
     else:

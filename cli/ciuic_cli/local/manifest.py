@@ -63,6 +63,9 @@ class LocalJob:
     body: Json
     environ: dict[str, str]
     """The environment of the ranks. It is never written to a file."""
+    is_named: bool
+    """Whether an option or a job file has named the run."""
+    is_resume_forced: bool
 
 
 def build_local_job(task: Task, root: Path) -> LocalJob:
@@ -93,7 +96,8 @@ def build_local_job(task: Task, root: Path) -> LocalJob:
         raise ClientError("\n".join(errors))
     _choose_store(spec, store_directory, root)  # The rules would refuse a directory.
     suggest_checkpoint_pattern(spec)
-    return LocalJob(job, environ)
+    is_named = bool(task.name or task.resume or task.file)
+    return LocalJob(job, environ, is_named=is_named, is_resume_forced=task.resume is not None)
 
 
 def _refuse_options(task: Task) -> None:

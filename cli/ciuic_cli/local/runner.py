@@ -9,12 +9,10 @@ The runner has its own thread, because a terminal can block its writer for any l
 
 import asyncio
 import hmac
-import json
 import queue
 import secrets
 import threading
-import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -32,11 +30,10 @@ from ciuic_api.status.problems import Problem
 from ciuic_api.wire import messages
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_operator import planner
-from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.diagnosis.faults import find_faults
 from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
 from ciuic_operator.model.status import is_blocked
-from ciuic_operator.model.world import Job, Node, Pod, World
+from ciuic_operator.model.world import Node, Pod, World
 from ciuic_operator.outputs.alerts.dispatcher import AlertDispatcher
 from ciuic_operator.outputs.alerts.sender import AlertSender
 from ciuic_operator.outputs.records.recorder import Recorder
@@ -48,10 +45,11 @@ from ciuic_operator.runtime.clock import SteadyClock, system_time
 from ciuic_operator.runtime.errors import NotFound
 from ciuic_operator.runtime.tenant_limits import TenantLimits
 from deepseekjob.cluster.kube import Json
-from deepseekjob.cluster.machine import NODE, Machine, RunDirectory
+from deepseekjob.cluster.machine import NODE, RunDirectory
 from deepseekjob.notices import report_warning
 
 from .release import release_run
+from .run import Run
 
 PASS_SECONDS = 1.0
 FLUSH_SECONDS = 5.0
@@ -62,22 +60,11 @@ IDLE_STATES = (*TERMINAL, State.SUSPENDED)
 SUSPENSION = {"spec": {"runPolicy": {"suspend": True}}}
 
 
-def parse_job(body: Json) -> Job:
-    return parse(body, default_image="none").job
-
-
 class Runner:
-    """Runs one job until it has finished or stopped. The caller holds the run's lock as `lock_fd`."""
+    """Runs one job until it has finished or stopped."""
 
-    def __init__(
-        self,
-        machine: Machine,
-        body: Json,
-        environ: Mapping[str, str],
-        lock_fd: int,
-        senders: Sequence[AlertSender] = (),
-    ) -> None:
-        self.job = parse_job(body)
+    def __init__(self, run: Run, senders: Sequence[AlertSender] = ()) -> None:
+        self.job = run.job
         self.lines = queue.Queue[str](MAX_QUEUED_LINES)
         """The agent's new log lines. Those that do not fit are only in the log."""
         self.agent: GuestAgent | None = None
@@ -85,25 +72,22 @@ class Runner:
         """The exit code of the program, if its failure has ended the job."""
         self.obstacle: Problem | None = None
         """The reason why the job cannot start. In a cluster, it would wait until a person removes it."""
-        self._machine = machine
-        self._cluster_uid = machine.read_cluster_uid()
-        self._run = machine.get_run(self.job.name)
-        self._given = self._body = body
-        self._environ = environ
-        self._lock_fd = lock_fd
+        self._run = run
+        self._cluster_uid = run.machine.read_cluster_uid()
+        self._requests: Json = {}
         self._pod: Pod | None = None
         self._store: StoreConfig | None = None
         self._token = ""
         self._secret = secrets.token_bytes()
         self._stop_requests = 0
-        self._was_killed = "status" in body and self.job.status.state not in IDLE_STATES
+        self._was_killed = run.is_continued and self.job.status.state not in IDLE_STATES
         self._has_started_ranks = False
         self._is_disk_failing = False
         self._now = SteadyClock()
         self._woken = asyncio.Event()
         self._receivers = frozenset(sender.receiver.name for sender in senders)
         self._alerts = AlertDispatcher(senders, system_time)
-        self._recorder = Recorder(_RecordFiles(self._run), lambda uid: self._server.agents(uid), self._now)
+        self._recorder = Recorder(_RecordFiles(run.directory), lambda uid: self._server.agents(uid), self._now)
         self._server: AgentServer = AgentServer(
             admit=self._admit,
             check=lambda peer: None,
@@ -117,14 +101,12 @@ class Runner:
 
     def start(self) -> Future[None]:
         """Start the job. The result is ready when no process of the job is left."""
-        requests = {"metadata": self._run.read("requests").get("metadata", {})}  # This drops an old stop request.
-        if (
-            self.job.status.state is State.FAILED
-            and not parse_job(merge_template(self._given, requests)).is_restart_requested
-        ):
+        # This drops an old stop request.
+        requests = {"metadata": self._run.directory.read("requests").get("metadata", {})}
+        if self.job.status.state is State.FAILED and not self._run.apply_requests(requests).is_restart_requested:
             requests = {"metadata": {"annotations": {names.ANNOTATION_RESTART: self._now().isoformat()}}}
-        self._run.write("requests", requests)
-        self._run.write("job", self._body)
+        self._run.directory.write("requests", requests)
+        self._run.write_status(self.job.status)
         return ThreadPoolExecutor(1).submit(self._loop.run_until_complete, self._serve())
 
     def stop(self, *, at_once: bool = False) -> None:
@@ -169,12 +151,12 @@ class Runner:
             await wait_for_event(self._woken, min(plan.recheck_after, PASS_SECONDS))
 
     def _observe(self) -> World:
-        body = merge_template(self._given, self._run.read("requests"))
+        requests = self._run.directory.read("requests")
         if self._stop_requests or self._was_killed:
-            body = merge_template(body, SUSPENSION)
-        if body != self._body:
-            self._body = body
-            self.job = replace(parse_job(body), status=self.job.status)
+            requests = merge_template(requests, SUSPENSION)
+        if requests != self._requests:
+            self._requests = requests
+            self.job = replace(self._run.apply_requests(requests), status=self.job.status)
         agents = self._server.agents(self.job.uid)
         return World(
             now=self._now(),
@@ -186,7 +168,7 @@ class Runner:
             receivers=self._receivers,
             owner_alive=any(self._is_owner_running(agent.report) for agent in agents.values()),
             secret=self._secret,
-            path_secret=self.job.uid.encode(),
+            path_secret=self._run.path_secret,
             is_attended=True,
         )
 
@@ -195,7 +177,7 @@ class Runner:
         owner = report.run.owner if report.run else None
         if owner is None or owner.uid == self.job.uid:
             return False
-        pods = self._machine.list_objects("/pods", f"{names.LABEL_JOB_UID}={owner.uid}")
+        pods = self._run.machine.list_objects("/pods", f"{names.LABEL_JOB_UID}={owner.uid}")
         return any(pod["status"]["phase"] == "Running" for pod in pods)
 
     async def _persist(self, plan: Plan) -> bool:
@@ -203,10 +185,12 @@ class Runner:
         if plan.status == self.job.status:
             return True
         try:
-            await asyncio.to_thread(self._run.write, "job", self._body | {"status": plan.status.to_json()})
+            await asyncio.to_thread(self._run.write_status, plan.status)
         except OSError as error:
             if not self._is_disk_failing:
-                report_warning(f"{error.strerror}: {self._run.path}. Until it can be written, the run cannot restart")
+                report_warning(
+                    f"{error.strerror}: {self._run.directory.path}. Until it can be written, the run cannot restart"
+                )
             self._is_disk_failing = True
             return plan.status.attempt == self.job.status.attempt
         self._is_disk_failing = False
@@ -234,13 +218,11 @@ class Runner:
     def _start_agent(self, incarnation: int) -> None:
         no_pod: Json = {"volumes": [], "volumeMounts": [], "containers": [], "initContainers": []}
         config = build_agent_config(self.job, incarnation, self._platform, no_pod, no_pod)
-        config = msgspec.structs.replace(config, excluded_paths=(*config.excluded_paths, self._machine.root.name))
+        config = msgspec.structs.replace(config, excluded_paths=(*config.excluded_paths, self._run.machine.root.name))
         self._store = config.store
-        # The hook takes other settings for another stage of the script, unless it knows that the user has edited them.
-        edits = zlib.crc32(json.dumps(self._body["inputs"], sort_keys=True).encode())
-        config = msgspec.structs.replace(config, program_checksum=edits)
+        config = msgspec.structs.replace(config, program_checksum=self._run.program_checksum)
         self._token = secrets.token_urlsafe()
-        self.agent = GuestAgent(self._run.path, config, self._environ, self._token, self._lock_fd)
+        self.agent = GuestAgent(self._run.directory.path, config, self._run.environ, self._token, self._run.lock_fd)
         self._log_writer = threading.Thread(target=self._write_log, args=(self.agent.output,), daemon=True)
         self._log_writer.start()
         name = names.pod_name(self.job.name, 0, incarnation)
@@ -287,10 +269,10 @@ class Runner:
     def _write_log(self, output: IO[bytes]) -> None:
         """Add the time to each line, as the kubelet does, until the agent has exited."""
         for line in output:
-            with suppress(OSError), self._run.log.open("ab") as log:
+            with suppress(OSError), self._run.directory.log.open("ab") as log:
                 log.write(f"{datetime.now(UTC).isoformat()} ".encode() + line.removesuffix(b"\n") + b"\n")
                 if log.tell() > MAX_LOG_BYTES:
-                    self._run.log.replace(self._run.rotated_log)
+                    self._run.directory.log.replace(self._run.directory.rotated_log)
             with suppress(queue.Full):
                 self.lines.put_nowait(line.decode(errors="replace").removesuffix("\n"))
         self._loop.call_soon_threadsafe(self._woken.set)

@@ -25,8 +25,8 @@ from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.machine import Machine
 from deepseekjob.errors import ClientError
 
-from .foreground import lock_run, prepare_run
 from .manifest import build_local_job
+from .run import open_run
 from .runner import Runner
 
 NAME = "selftest"
@@ -46,20 +46,18 @@ class LocalSelfTest(SelfTest):
             job["spec"]["training"] |= GPU_BATCH
         self._machine = Machine(root)
         self._local = build_local_job(Task(file=job, env={"CIUIC_JSON_LOG_DIR": str(root)}), root)
-        self._run = self._machine.create_run(NAME)
-        self._lock_fd = lock_run(self._run)
         super().__init__(self._machine, self._start_runner(), timeout_seconds, lambda text: print_hint(f"  {text}"))
 
     def _start_runner(self) -> Json:
-        body = prepare_run(self._run, self._local.body)
-        self._runner = Runner(self._machine, body, self._local.environ, self._lock_fd)
+        self._run = open_run(self._machine, self._local)
+        self._runner = Runner(self._run)
         self._result = self._runner.start()
-        return body
+        return self._run.body
 
     def close(self) -> None:
         self._runner.stop(at_once=True)
         self._result.result()
-        os.close(self._lock_fd)
+        os.close(self._run.lock_fd)
 
     def _list_checks(self) -> dict[str, Callable[[], Result]]:
         checks = super()._list_checks()
@@ -79,6 +77,7 @@ class LocalSelfTest(SelfTest):
 
     def _resume(self) -> None:
         self._result.result()
+        os.close(self._run.lock_fd)
         self._start_runner()
 
     def _read_records(self, kind: str) -> list[Json]:
