@@ -50,6 +50,10 @@ class Location:
         elif not all(map(_is_stored_whole, part.files.values())):
             raise DamagedCheckpointError("its file index is inconsistent")
 
+    def with_index(self, part: CheckpointPart) -> "Location":
+        """Return this place with an index that has other paths for the same files."""
+        return Location(self._reader, self._rank, part)
+
     def read(self, blocks: Sequence[Block]) -> Iterator[memoryview]:
         """Yield the verified bytes of each block. Neighbors share one request."""
         places = [self._locate(block) for block in blocks]

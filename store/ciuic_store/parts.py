@@ -215,6 +215,8 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The signature of each link's name and target, by name."""
     workspace: str = ""
     """The pod's own working directory, if it is mirrored too. It is also `root` if there is no checkpoint directory."""
+    project: str = ""
+    """The `AgentConfig.project` in which the paths of this index are valid."""
     replaced_inputs: dict[str, str] = {}
     """For each uploaded file that the script has changed, the digest of the upload, by absolute path."""
     unused: tuple[str, ...] = ()

@@ -14,4 +14,6 @@ After a restart, `preparation.py` continues:
 4. `plan.py` finds each file of the selected checkpoint, and `confinement.py` checks where it may be written.
 5. `restore.py` undoes unfinished saves and writes what is missing.
 6. `resume.py` reports whether the script has loaded it.
+
+`relocation.py` translates the paths of a local run whose project is now in another directory.
 """

@@ -212,6 +212,7 @@ class Attempt:
             automatic_directory=loaded.root if loaded and loaded.part.is_automatic else None,
             workspace=config.working_directory or "",
             persistent_paths=config.persistent_paths,
+            project=config.project,
             pending_directories=own.list_checkpoint_paths() if own and self.preparation.deferred else (),
         )
 

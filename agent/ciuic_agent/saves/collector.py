@@ -200,7 +200,7 @@ class Collector:
             is_rank_local=save.is_rank_local,
             base=max(self._preparation.staging.parts, default=self._preparation.base),
         )
-        return PathSigner(directive.path_key).sign_part(part)
+        return PathSigner(directive.path_key, self._config.project).sign_part(part)
 
     def has_step(self, step: int) -> bool:
         """Return whether an automatic save has a step. Ranks report one before they begin a later save of their own."""

@@ -9,6 +9,8 @@ Invariants:
 
 - A restore writes only below `checkpoint.directory`, the workspace, a signed directory, or one that this pod's
   script has reported.
+- A local run has a key of its own, which a new machine lacks. It may also restore below its project directory, but
+  replaces a file only in a signed directory.
 - It creates a link that leads elsewhere, such as to a base model, only if the script had created the same link.
 - A checkpoint with another directory is refused and kept. It is never skipped, which would silently lose progress.
 """
@@ -18,7 +20,7 @@ import hmac
 import json
 import logging
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -27,20 +29,27 @@ from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.saves.patterns import is_within_any
 from ciuic_agent.saves.plan import RestorePlan
+from ciuic_api.moved_paths import move_path
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import CheckpointPart, FileTree
+from ciuic_store.parts import CheckpointPart, FileTree, read_version
 
 logger = logging.getLogger(__name__)
 
 
 class PathSigner:
-    """Signs and verifies paths with the key from `Directive.path_key`."""
+    """Signs and verifies paths with the key from `Directive.path_key`.
 
-    def __init__(self, key: str) -> None:
+    Paths in the project of a local run are signed as relative ones, so a copy has no signature for the original.
+    """
+
+    def __init__(self, key: str, project: str = "") -> None:
+        self.project = project
         self._key = key.encode()
 
     def sign(self, *paths: str) -> str:
         """Return the signature of a directory, or of a link's name and target."""
+        if self.project:
+            paths = tuple(move_path(path, {self.project: "\0"}) for path in paths)  # No real path has this character.
         return hmac.new(self._key, json.dumps(paths).encode(), "sha256").hexdigest()[:32]
 
     def verify(self, signature: str, *paths: str) -> bool:
@@ -51,6 +60,7 @@ class PathSigner:
         directories = {*roots, *(stage.directory for stage in part.stages if stage.directory)}
         return replace(
             part,
+            project=self.project,
             signed_directories={directory: self.sign(directory) for directory in sorted(directories)},
             signed_links={name: self.sign(name, link) for name, link in _list_links(part)},
         )
@@ -64,17 +74,21 @@ def confine_plan(
     The files of an automatic save must be below its root, which the agent has chosen. Raises RestoreRefusedError for an
     unknown directory, and DamagedCheckpointError for a name that no agent writes.
     """
-    signed = {item for part in plan.parts.values() for item in part.signed_directories.items()}
-    trusted = [*known, *(directory for directory, signature in signed if signer.verify(signature, directory))]
+    trusted = [*known, *_list_signed_directories(plan, signer)]
     directories = plan.list_stage_directories()
     if not is_automatic:
         directories += [plan.root, *plan.list_other_roots(), *filter(None, [plan.workspace])]
     for directory in directories:
         if not _is_trusted(directory, trusted):
+            advice = (
+                "It comes from another namespace or cluster, or it was modified. If your script saves there, create the"
+                " job again with a checkpoint.directory that contains this directory"
+            )
+            if signer.project:
+                advice = "If your command saves there, name that directory with --checkpoint-directory"
             raise RestoreRefusedError(
                 f"checkpoint {plan.part.checkpoint} was not restored, because only the store says that its files belong"
-                f" in {directory!r:.200}. It comes from another namespace or cluster, or it was modified. If your"
-                " script saves there, create the job again with a checkpoint.directory that contains this directory"
+                f" in {directory!r:.200}. {advice}"
             )
     roots = [plan.root] if is_automatic else directories
     for path in (plan.name or plan.root, *plan.files):
@@ -87,6 +101,42 @@ def confine_plan(
     if any(file.entry.version.link for file in plan.files.values()):
         return _drop_unsafe_links(plan, signer, roots)
     return plan
+
+
+def keep_existing_files(plan: RestorePlan, signer: PathSigner, own_saves: Set[str]) -> RestorePlan:
+    """Return a plan that replaces only files in signed directories, and those that the run has saved or restored here.
+
+    Raises RestoreRefusedError if another file is in the way of one that the resume needs.
+    """
+    signed = _list_signed_directories(plan, signer)
+    files = dict(plan.files)
+    for path, file in plan.files.items():
+        if path in own_saves or is_within_any(path, signed) or read_version(path) == file.entry.version:
+            continue
+        obstacle = _find_obstacle(Path(path))
+        if obstacle is None:
+            continue
+        if plan.is_required(path):
+            raise RestoreRefusedError(
+                f"checkpoint {plan.part.checkpoint.step} was not restored, because it was saved elsewhere and would"
+                f" replace {str(obstacle)!r:.200}. Move that away, and repeat the command"
+            )
+        logger.warning("%r is not restored, because %r exists", path, str(obstacle))
+        del files[path]
+    return dataclasses.replace(plan, files=files)
+
+
+def _find_obstacle(path: Path) -> Path | None:
+    """Return what would have to make way for a new file."""
+    for parent in path.parents:
+        if read_version(parent) is not None:  # It is a link or a file.
+            return parent
+    return path if os.path.lexists(path) else None
+
+
+def _list_signed_directories(plan: RestorePlan, signer: PathSigner) -> list[str]:
+    signed = {item for part in plan.parts.values() for item in part.signed_directories.items()}
+    return [directory for directory, signature in signed if signer.verify(signature, directory)]
 
 
 def _list_links(part: CheckpointPart) -> list[tuple[str, str]]:

@@ -65,6 +65,7 @@ class Journal(msgspec.Struct, kw_only=True):
     """The facts that a pod keeps about its disk beyond one attempt. Paths are absolute."""
 
     run: str
+    """Identifies the run. For a local run it is the project, so that a copy never acts on the original's paths."""
     started_ns: int
     attempt: int = 0
     """The last attempt for which the directories were prepared."""
@@ -115,7 +116,7 @@ class Disk:
         self._lock = threading.RLock()
         self._errors = OnceLogger(logger)
         run = f"{config.store.bucket}/{config.store.prefix}" if config.store else config.job_uid
-        self.journal = Journal(run=run, started_ns=time.time_ns())
+        self.journal = Journal(run=config.project or run, started_ns=time.time_ns())
         self._stored_journal = b""
         self.home = self.root = ""
         """The first directory, and the one in which the script saves now."""

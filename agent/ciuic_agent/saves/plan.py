@@ -31,6 +31,7 @@ from ciuic_agent.saves.patterns import (
     is_within,
     is_within_any,
 )
+from ciuic_agent.saves.relocation import relocate_stored
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Finding
@@ -174,7 +175,7 @@ class RestorePlan:
 
 
 def open_stored(
-    repository: CheckpointRepository | None, checkpoint: CheckpointId, is_needed: Callable[[], bool]
+    repository: CheckpointRepository | None, checkpoint: CheckpointId, is_needed: Callable[[], bool], project: str = ""
 ) -> list[Opener]:
     """Return the store as a place of a checkpoint, if the job has one. It is contacted only when a part is opened."""
     if repository is None:
@@ -187,7 +188,7 @@ def open_stored(
             reader = open_reader()
         if slot >= reader.manifest.world_size:
             raise DamagedCheckpointError(f"it has no part of pod {slot}")
-        return Location(reader, slot)
+        return relocate_stored(Location(reader, slot), project)
 
     return [locate]
 

@@ -33,10 +33,11 @@ from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
 from ciuic_agent.saves import rules
-from ciuic_agent.saves.confinement import PathSigner, confine_plan
+from ciuic_agent.saves.confinement import PathSigner, confine_plan, keep_existing_files
 from ciuic_agent.saves.disk import Disk
 from ciuic_agent.saves.patterns import Declarations, is_pointer, is_within_any
 from ciuic_agent.saves.plan import RestorePlan, build_plan, open_stored, place_files
+from ciuic_agent.saves.relocation import relocate_stored
 from ciuic_agent.saves.restore import Outcome, Preparer, describe_leftovers
 from ciuic_agent.saves.staging import StagingArea
 from ciuic_api.wire.agent_config import AgentConfig
@@ -211,7 +212,9 @@ class Preparation:
             is_replicated = checkpoint != self.base and self._config.memory_peers > 0
             replicas = self._connect(checkpoint, {(slot - 1) % nodes: peers[slot] for slot in peers if is_replicated})
             fetcher = Fetcher(
-                owners.locate, replicas.locate, *open_stored(self._repository, checkpoint, self._is_needed)
+                owners.locate,
+                replicas.locate,
+                *open_stored(self._repository, checkpoint, self._is_needed, self._config.project),
             )
             self._places[checkpoint] = _Places(fetcher, owners, replicas)
         return self._places[checkpoint]
@@ -225,8 +228,14 @@ class Preparation:
 
     def confine(self, plan: RestorePlan, *, is_automatic: bool = False) -> RestorePlan:
         """Check a plan against the directories of this job. See `confine_plan`."""
-        known = [*self.disk.list_roots(), *map(os.path.realpath, filter(None, [self._config.checkpoint_directory]))]
-        return confine_plan(plan, PathSigner(self.directive.path_key), known, is_automatic=is_automatic)
+        project = self._config.project
+        signer = PathSigner(self.directive.path_key, project)
+        declared = filter(None, [self._config.checkpoint_directory, project])
+        known = [*self.disk.list_roots(), *map(os.path.realpath, declared)]
+        plan = confine_plan(plan, signer, known, is_automatic=is_automatic)
+        if project and not is_automatic:
+            return keep_existing_files(plan, signer, self.staging.list_saved_paths())
+        return plan
 
     def _open_directories(self, fetcher: Fetcher | None) -> RestorePlan | None:
         disk = self.disk
@@ -293,6 +302,7 @@ class Preparation:
         for slot, location in zip(slots, run_concurrently(read, slots), strict=True):
             if location is None or (location.part.nodes, location.part.world_size) != size:
                 continue
+            location = relocate_stored(location, self._config.project)
             part = location.part
             if saved is None and not part.has_directory and part.workspace != self.disk.workspace:
                 logger.warning("the files of %r are not restored, because the job works elsewhere now", part.workspace)

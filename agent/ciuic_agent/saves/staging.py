@@ -51,7 +51,7 @@ class StagingArea:
         """Whether the script has saved in this pod, so that the pod has seen how much memory that takes."""
         self._next: CheckpointPart | None = None
         self._held: dict[str, Path] = {}
-        """The links and copies by `_identify`."""
+        """The links and copies by `identify_file`."""
 
     def load(self) -> None:
         """Take over the parts that this slot's previous pod has left on the volume."""
@@ -72,6 +72,9 @@ class StagingArea:
         pending = [checkpoint for checkpoint in self.parts if uploaded is None or checkpoint > uploaded]
         return sorted(pending, reverse=True) if self._has_store else []
 
+    def list_saved_paths(self) -> set[str]:
+        return {local.part.get_path(name) for local in self.parts.values() for name in _list_saved(local.part)}
+
     def view(self, part: CheckpointPart) -> LocalPart:
         return LocalPart(part, self._disk.slot, partial(self._locate, part))
 
@@ -87,7 +90,7 @@ class StagingArea:
 
     def find_copy(self, path: str, entry: FileEntry) -> Path | None:
         """Return the intact link or copy of a file, if there is one."""
-        held = self._held.get(_identify(path, entry))
+        held = self._held.get(identify_file(path, entry))
         present = read_version(held) if held else None
         if held is None or present is None:
             return None
@@ -149,7 +152,7 @@ class StagingArea:
         self.has_saved = False
 
     def _create(self, path: str, entry: FileEntry, suffix: str, create: Callable[[Path, Path], object]) -> None:
-        held = self._disk.get_own_dir(path) / "held" / f"{_identify(path, entry)}{suffix}"
+        held = self._disk.get_own_dir(path) / "held" / f"{identify_file(path, entry)}{suffix}"
         with suppress(OSError):
             held.parent.mkdir(parents=True, exist_ok=True)
             create(Path(path), held)
@@ -221,7 +224,7 @@ class StagingArea:
             part = self.parts[max(self.parts)].part
             for name, entry in _list_saved(part).items():
                 if read_version(part.get_path(name)) != entry.version:
-                    needed.add(_identify(part.get_path(name), entry))
+                    needed.add(identify_file(part.get_path(name), entry))
         self.release(self._held.keys() - needed)
 
     def release(self, keys: Set[str]) -> None:
@@ -232,12 +235,13 @@ class StagingArea:
                 before[key].unlink()
 
 
-def _identify(path: str, entry: FileEntry) -> str:
+def identify_file(path: str, entry: FileEntry) -> str:
+    """Return the name, without a suffix, of the link or copy that holds this version of a file."""
     return hashlib.sha256(repr((path, tuple(entry.version), entry.step)).encode()).hexdigest()[:24]
 
 
 def _list_keys(part: CheckpointPart) -> set[str]:
-    return {_identify(part.get_path(name), entry) for name, entry in part.files.items()}
+    return {identify_file(part.get_path(name), entry) for name, entry in part.files.items()}
 
 
 def _list_saved(part: CheckpointPart) -> dict[str, FileEntry]:

@@ -78,7 +78,7 @@ class Watcher:
         self._clock = clock
         self.attempt = directive.attempt
         self.slot = directive.slot
-        self._signer = PathSigner(directive.path_key)
+        self._signer = PathSigner(directive.path_key, config.project)
         self._started_ns = time.time_ns()
         known = {path: file.entry for path, file in plan.files.items() if file.is_own} if plan else {}
         declarations = Declarations(config.checkpoint_pattern, config.completion_marker, disk.journal.roots)

@@ -104,6 +104,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The path of the requirements file, relative to `working_directory`."""
     working_directory: str | None = None
     """The directory for the snapshot, in which the command starts. It is None without a snapshot."""
+    project: str = ""
+    """The resolved working directory of a local run. Its saves follow it when it is moved or copied."""
     datasets: tuple[Dataset, ...] = ()
     datasets_prefix: str = ""
     """The key prefix of the namespace's uploaded datasets in the store."""

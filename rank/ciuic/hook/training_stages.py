@@ -94,7 +94,10 @@ class NewStage:
         self._briefing = briefing
         self._finished = _list_finished_stages()
         self._location = None if has_generated_directory else records.mask_timestamps(directory or "")
-        stem = str(zlib.crc32(repr((framework, self._location, settings)).encode()))
+        place = self._location
+        if place and directory and briefing.project and Path(directory).is_relative_to(briefing.project):
+            place = records.mask_timestamps(os.path.relpath(directory, briefing.project))  # The project may move.
+        stem = str(zlib.crc32(repr((framework, place, settings)).encode()))
         twins = [earlier for earlier in self._finished if earlier.identity.startswith(f"{stem}-")]
         self.marks = tuple(f"repeated/{twin.identity}" for twin in twins[:1])
         # A restarted script may skip the folds that it has finished, so their order does not identify them.

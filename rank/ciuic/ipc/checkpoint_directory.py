@@ -218,6 +218,8 @@ class Briefing:
     """The working directory, if it is mirrored. A save in it is protected even without a checkpoint directory."""
     persistent_paths: tuple[str, ...] = ()
     """See `AgentConfig.persistent_paths`."""
+    project: str = ""
+    """See `AgentConfig.project`."""
 
 
 def list_stage_directories(stages: Iterable[TrainingStage]) -> list[str]:

@@ -34,7 +34,7 @@ class Script:
         self._marks = tuple[str, ...]()
         self.restart()
 
-    def restart(self, *, is_edited: bool = False, keeps_marks: bool = True) -> None:
+    def restart(self, *, is_edited: bool = False, keeps_marks: bool = True, project: str = "") -> None:
         self._marks = (*self._marks, *self.read()["marks"]) if keeps_marks else ()
         self._attempt += 1
         self._directory = self.base / f"attempt-{self._attempt}"
@@ -48,6 +48,7 @@ class Script:
                 marks=self._marks,
                 automatic_resume=self.automatic_resume,
                 program_checksum=is_edited * self._attempt,
+                project=project,
             ),
         )
         write_instruction(self._directory, processes.Reply(10**6), os.getpid())
@@ -116,6 +117,14 @@ def test_stage_resumes_when_the_finished_one_is_skipped(script: Script) -> None:
     script.train("out", 2, finishes=False)
     script.restart()
     assert script.train("out", 2) == ("out", 20)
+
+
+def test_stage_keeps_its_identity_in_a_moved_project(script: Script) -> None:
+    script.restart(project=str(script.base / "old"))
+    script.train("old/out", finishes=False)
+    script.restart(project=str(script.base / "new"))
+    checkpoint, step = script.train("new/out")
+    assert checkpoint is not None and step == 10
 
 
 def test_new_stage_does_not_resume_a_skipped_one(script: Script) -> None:

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -103,6 +104,35 @@ def protect_all_but(*allowed: str) -> Iterator[Path]:
 def list_escaping_links(root: Path) -> list[Path]:
     paths = (Path(parent, name) for parent, folders, files in os.walk(root) for name in (*folders, *files))
     return [path for path in paths if not Path(os.path.realpath(path)).is_relative_to(root)]
+
+
+# --- A local run on a new machine ---
+
+
+def restore_in_project(run: CheckpointRepository, project: Path) -> None:
+    config = msgspec.structs.replace(configure(""), project=str(project))
+    with tempfile.TemporaryDirectory() as scratch:
+        create_source(config, run, Path(scratch)).prepare(DIRECTIVE, lambda: True)
+
+
+@pytest.mark.parametrize(
+    ("root", "name"),
+    [("{base}/victim", "new"), ("/old/../victim", "new"), ("/old/src", "train.py"), ("/old/src", "link/new")],
+)
+def test_run_without_its_key_neither_leaves_the_project_nor_replaces_a_file(root: str, name: str) -> None:
+    with protect_all_but("volume", "project") as base:
+        write_file(base / "project/src/train.py", SECRET)
+        (base / "project/src/link").symlink_to(base / "victim")
+        run = commit(base, root.format(base=base), {name: ""}, project="/old")
+        with pytest.raises(RestoreRefusedError):
+            restore_in_project(run, base / "project")
+        assert (base / "project/src/train.py").read_text() == SECRET
+
+
+def test_signature_follows_a_project_and_is_invalid_for_the_original() -> None:
+    signature = PathSigner("key", "/old").sign("/old/out")
+    signer = PathSigner("key", "/new")
+    assert [path for path in ("/new/out", "/old/out", "/new") if signer.verify(signature, path)] == ["/new/out"]
 
 
 # --- Links in the store ---
