@@ -48,7 +48,7 @@ _SHELL_TOKEN = re.compile(r"""#[^\n]*|[;&|\n]|(?:[^\s;&|'"\\]|\\.|'[^']*'?|"(?:[
 
 def find_launcher(command: Sequence[str]) -> str | None:
     """Return the launcher that a command runs directly or through `sh -c`, or None. Script files are not read."""
-    for words in _list_simple_commands(command):
+    for words in list_simple_commands(command):
         remaining = dropwhile(_is_wrapper, words)
         program = _get_basename(next(remaining, ""))
         subcommand = next(remaining, "")
@@ -56,6 +56,11 @@ def find_launcher(command: Sequence[str]) -> str | None:
             if name in LAUNCHERS and subcommand not in ("--help", "-h", "--version"):
                 return name
     return None
+
+
+def find_program(words: Sequence[str]) -> str:
+    """Return the name of what a simple command runs, after wrappers such as `env` and `python -m`."""
+    return _get_basename(next(dropwhile(_is_wrapper, words), ""))
 
 
 def is_rank_command(command: Sequence[str]) -> bool:
@@ -86,7 +91,7 @@ def can_start_alone(command: Sequence[str], *, per_node: bool) -> bool:
     """
     if not runs_script_directly(command):
         return False
-    words = next(iter(_list_simple_commands(command)))
+    words = next(iter(list_simple_commands(command)))
     wrappers = {_get_basename(word) for word in takewhile(_is_wrapper, command)}
     wrappers.update(_get_basename(word) for word in takewhile(_is_wrapper, words))
     if wrappers & {"uv", "poetry"}:  # They install packages first.
@@ -104,7 +109,8 @@ def can_start_alone(command: Sequence[str], *, per_node: bool) -> bool:
     return launcher is None
 
 
-def _list_simple_commands(command: Sequence[str]) -> Iterator[Sequence[str]]:
+def list_simple_commands(command: Sequence[str]) -> Iterator[Sequence[str]]:
+    """Yield the words of a command, or those of each command in the script of `sh -c`."""
     command = list(dropwhile(_is_wrapper, command))
     if not command or _get_basename(command[0]) not in SHELLS:
         yield command

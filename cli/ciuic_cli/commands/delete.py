@@ -89,14 +89,26 @@ def _parse_age(text: str) -> timedelta:
     return timedelta(**{AGE_UNITS[match[2]]: int(match[1])})
 
 
-def _delete_job(cluster: Cluster, body: Json) -> None:
-    name = body["metadata"]["name"]
-    job = summarize_job(body)
-    location = RunLocation.from_job(body)
+def _remove_hidden_files(cluster: Cluster, name: str) -> None:
     if isinstance(cluster, Machine) and not cluster.get_run(name).is_running():
         from ciuic_cli.local.run import remove_hidden_files  # Only Linux can import the agent.
 
         remove_hidden_files(cluster.get_run(name))
+
+
+def _require_own_run(cluster: Cluster, name: str, location: RunLocation) -> None:
+    """The store cannot tell a copied project from its original, because both have the same ID."""
+    if isinstance(cluster, Machine) and (original := cluster.find_original(name, location)):
+        raise PurgeRefusedError(
+            f"this project is a copy, and {location.uri} belongs to the original run in {original}; purge it there"
+        )
+
+
+def _delete_job(cluster: Cluster, body: Json) -> None:
+    name = body["metadata"]["name"]
+    job = summarize_job(body)
+    location = RunLocation.from_job(body)
+    _remove_hidden_files(cluster, name)
     Job(cluster, name).delete()
     out.print(f"Deleted job {name}.")
     if location is None and cluster.is_local:
@@ -149,10 +161,12 @@ def _purge_job(cluster: Cluster, name: str, settings: Json, *, is_confirmed: boo
     elif job is not None:
         print_hint(f"Job {name} has another run, and is not deleted.")
         job = None
+    _require_own_run(cluster, name, location)
     uid = job["metadata"]["uid"] if job else None
     cluster_uid = read_published(cluster, names.ANNOTATION_CLUSTER)
     with open_run_store(cluster, location) as store:
         if job is not None and not store.list_directories(f"{location.prefix}/"):
+            _remove_hidden_files(cluster, name)
             cluster.delete_job(name, uid)
             print_result(f"Deleted job {name}. It has stored nothing in {location.uri}")
             return
@@ -162,6 +176,7 @@ def _purge_job(cluster: Cluster, name: str, settings: Json, *, is_confirmed: boo
             _confirm("this run", is_confirmed)
         else:
             _confirm(f"job {name} ({summarize_job(job).state}) and its run", is_confirmed)
+            _remove_hidden_files(cluster, name)
             cluster.delete_job(name, uid)
             out.print(f"Deleted job {name}.")
         try:
@@ -186,6 +201,7 @@ def _purge_old_runs(cluster: Cluster, settings: Json, age: timedelta, *, is_conf
             if owner.uid in existing:
                 continue
             try:
+                _require_own_run(cluster, owner.name, location)
                 plan = plan_purge(store, location, owner.name, None, cluster_uid, jobs, earlier_jobs=True)
             except PurgeRefusedError as error:
                 print_hint(f"Skipped: {error}")

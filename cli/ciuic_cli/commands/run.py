@@ -58,7 +58,13 @@ def run_project(
         Accelerator | None,
         typer.Option(metavar="VENDOR", help=f"One of {', '.join(Accelerator)} (default: what the cluster has)."),
     ] = None,
-    name: Annotated[str | None, typer.Option(help="Name of the job (default: the directory's, with a suffix).")] = None,
+    name: Annotated[
+        str | None,
+        typer.Option(
+            help="Name of the job (default: the directory's, with a suffix). With --local, repeating a name"
+            " continues its run."
+        ),
+    ] = None,
     class_name: Annotated[
         str | None, typer.Option("--class", help="Job class; `kubectl get dsjc` lists them (default: the namespace's).")
     ] = None,
@@ -120,7 +126,12 @@ def run_project(
         int | None, typer.Option(help="Most restarts after failures without a newer checkpoint (default: 6).")
     ] = None,
     resume: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Start from a copy of this job's newest checkpoint.")
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Start from a copy of this job's newest checkpoint. With --local, continue this run even if"
+            " its command has changed or another machine has not released it.",
+        ),
     ] = None,
     resume_args: Annotated[
         str | None, typer.Option(help="Arguments to append after a restore, such as '--load $(CIUIC_RESUME_FROM)'.")
@@ -159,7 +170,7 @@ def run_project(
     Prints the log, and exits with code 0 if the job completes. Ctrl+C detaches, and the job continues.
 
     With --local, the job runs on this machine, in the foreground and without an upload. Ctrl+C then saves and stops it,
-    and the same command continues it.
+    and the same command with the run's --name continues it.
     """
     if output is not OutputFormat.TABLE and not dry_run:
         raise ClientError(f"-o {output} prints the job instead of running it; add --dry-run")

@@ -1,84 +1,233 @@
-"""Decides whether a command continues the run that has its name.
+"""Decides whether a job begins the run that has its name, continues it, or finds it complete.
 
-An unfinished run continues if nothing has changed, or with --resume. Besides the spec, the scripts and the
-configuration files that the command line or its shell scripts name are compared, because they have the settings.
+The name is the run's identity. Its *inputs* only guard against using a name again by mistake: if they differ, the run
+continues only with --resume. They are the words of a command, or the fields and the data files of a job file. Nothing
+shows which files and variables a command reads, so those are not compared.
+
+The run's directory decides if it has progress. Otherwise the store does, as on a new machine.
 """
 
 import hashlib
-import os
+import json
 import re
-import uuid
+import zlib
 from contextlib import suppress
-from datetime import datetime
+from dataclasses import dataclass
 from pathlib import Path
 
-from ciuic_api.status.job import State
+from ciuic_api import names
+from ciuic_api.moved_paths import move_path
+from ciuic_api.spec.pod.merge import merge_template
+from ciuic_api.status.job import TERMINAL, JobStatus, State
+from ciuic_api.wire.messages import Owner
 from deepseekjob.cluster.job_summary import get_command, read_status
 from deepseekjob.cluster.kube import Json
+from deepseekjob.cluster.recorded_job import RecordedJob
 from deepseekjob.errors import ClientError
 from deepseekjob.project.datasets import list_data_blocks
 
-SETTINGS_FILE = re.compile(r"""[^\s="';]+\.(?:py|sh|ya?ml|json|toml)\b""")
 MAX_HASHED_BYTES = 16 * 1024**2
-LIVE_FIELDS = ("runPolicy", "watchdog", "alerts", "preflight", "hook")
+PROTECTION_OPTIONS = {
+    "resumeArgs": "--resume-args",
+    "directory": "--checkpoint-directory",
+    "pattern": "--checkpoint-pattern",
+}
+"""These fields of `checkpoint` keep their values until a later start gives others."""
+LIVE_FIELDS = (
+    *("runPolicy", "watchdog", "alerts", "preflight", "hook"),
+    *(f"checkpoint.{field}" for field in ("path", "s3", *PROTECTION_OPTIONS)),
+)
 """These fields do not change what is trained."""
+CHECKSUM_FIELD = "inputsChecksum"
+"""The spec in the store's archive has the result of `compute_checksum` in this field."""
+_RENDEZVOUS_OPTION = re.compile(
+    r"""[\0 ](
+        --standalone(?=[\0 ])
+        | --(master[-_](addr|port) | main[-_]process[-_](ip|port) | rdzv[-_](id|endpoint|backend|conf) | local[-_]addr)
+          [\0 =][^\0\s;&|]*
+        | MASTER_(ADDR|PORT)=[^\0\s;&|]*
+    )""",
+    re.VERBOSE,
+)
+"""Matches in words that are joined with null characters, and in the script of `sh -c`."""
 
 
-def describe_inputs(spec: Json) -> Json:
-    """Return what must stay equal for a run to continue: its fields by path, and the checksums of its files."""
-    inputs: Json = {}
+@dataclass(frozen=True, kw_only=True)
+class StoredRun:
+    """What a store says about a run. Others may have written it, so it is only compared and never applied."""
+
+    owner: Owner
+    has_checkpoints: bool
+    is_complete: bool
+    spec: Json
+
+
+def describe_inputs(spec: Json, project: str) -> dict[str, str]:
+    """Return a digest of each field and data file. They stay the same if the project is moved."""
+    fields: Json = {}
     for field, value in spec.items():
         if field in ("training", "checkpoint"):
-            inputs |= {f"{field}.{name}": item for name, item in value.items()}
-        elif field not in LIVE_FIELDS:
-            inputs[field] = value
-    command = get_command(spec)
-    names = [*filter(SETTINGS_FILE.search, command), *SETTINGS_FILE.findall(" ".join(command))]
-    names += [block["path"] for _, block in list_data_blocks(spec.get("training", {}))]
-    files = {}
-    for name in filter(os.path.isfile, names):
-        with suppress(OSError), Path(name).open("rb") as file:
-            content = file.read(MAX_HASHED_BYTES)
-            if name.endswith(".sh") and name not in files:  # The loop also visits these.
-                names += SETTINGS_FILE.findall(content.decode(errors="replace"))
-            files[name] = f"{Path(name).stat().st_size} {hashlib.sha256(content).hexdigest()}"
-    return {"fields": inputs, "files": files}
+            fields |= {f"{field}.{name}": item for name, item in value.items()}
+        else:
+            fields[field] = value
+    if command := get_command(spec):
+        fields["command"] = _RENDEZVOUS_OPTION.sub("", "\0" + "\0".join(command))
+        fields.pop("args", None)
+        fields.pop("accelerator", None)  # It may have been detected.
+
+    inputs = {}
+    project_pattern = re.escape(json.dumps(project)[1:-1]) + r"(?![\w.-])"
+    for field, value in fields.items():
+        if field not in LIVE_FIELDS:
+            text = re.sub(project_pattern, ".", json.dumps(value, sort_keys=True))
+            inputs[field] = hashlib.sha256(text.encode()).hexdigest()
+    for _, block in list_data_blocks(spec.get("training", {})):
+        path = Path(block["path"])
+        with suppress(OSError):
+            if path.is_file():
+                with path.open("rb") as file:
+                    digest = hashlib.sha256(file.read(MAX_HASHED_BYTES)).hexdigest()
+                inputs[move_path(str(path), {project: "."})] = f"{path.stat().st_size} {digest}"
+    return inputs
 
 
-def list_changes(before: Json, after: Json) -> list[str]:
-    """Compare two results of `describe_inputs`. A file that is new may be an output, so it is no change."""
-    fields = before["fields"] | after["fields"]
-    changes = [name for name in fields if before["fields"].get(name) != after["fields"].get(name)]
-    return changes + [name for name, digest in before["files"].items() if after["files"].get(name) != digest]
+def compute_checksum(job: Json) -> int:
+    return zlib.crc32(json.dumps(job["inputs"], sort_keys=True).encode())
 
 
-def continue_or_begin(job: Json, previous: Json, now: datetime, *, is_forced: bool) -> Json:
-    """Return `job` with the identity and the status of the previous run, or else with a new identity.
+def has_checkpoint(status: JobStatus) -> bool:
+    return (status.last_committed or status.last_checkpoint) is not None
 
-    Both jobs have `inputs`, and `previous` is empty if the name is new. Raises ClientError if saved progress would be
-    continued with other settings, or given up.
-    """
+
+def has_progress(job: Json) -> bool:
+    """Return whether beginning again could lose something. A command may have saves that only it knows."""
+    status = read_status(job)
+    may_have_saved = "command" in job["spec"] and bool(status.has_trained)
+    return has_checkpoint(status) or may_have_saved or status.state is State.COMPLETE
+
+
+def is_unfinished(job: Json) -> bool:
+    return has_progress(job) and read_status(job).state is not State.COMPLETE
+
+
+def is_disposable(job: Json) -> bool:
+    """Return whether the directory of a run is needed neither to continue it, nor to find its files in a store."""
+    checkpoint = job["spec"]["checkpoint"]
+    if job.get("isNamed", True) or "path" in checkpoint:
+        return False
+    can_resume = has_checkpoint(read_status(job)) or "resumeArgs" in checkpoint
+    return not (is_unfinished(job) and can_resume)
+
+
+def name_stored_run(job: Json, previous: RecordedJob | None) -> Json:
+    """Return the job with `checkpoint.run` if it has a store. The planner continues only a run that is named."""
+    checkpoint = job["spec"]["checkpoint"]
+    if "path" not in checkpoint:
+        return job
+    run = checkpoint.get("run") or names.default_run(job["metadata"]["namespace"], job["metadata"]["name"])
+    if previous is not None and _has_same_store(job, previous.body):  # A copy has a run of its own.
+        run = previous.body["spec"]["checkpoint"].get("run", run)
+    return merge_template(job, {"spec": {"checkpoint": {"run": run}}})
+
+
+def _has_same_store(job: Json, previous: Json) -> bool:
+    has_same_path = job["spec"]["checkpoint"].get("path") == previous["spec"]["checkpoint"].get("path")
+    return bool(has_same_path and job["inputs"].get("checkpoint.run") == previous["inputs"].get("checkpoint.run"))
+
+
+def continue_recorded(job: Json, previous: RecordedJob, stored: StoredRun | None, *, is_forced: bool) -> Json:
+    """Return `job` with the identity, the status and the protection of a run that has progress. Raises ClientError."""
     name = job["metadata"]["name"]
-    identity = {"uid": str(uuid.uuid4()), "creationTimestamp": now.isoformat(timespec="seconds"), "generation": 1}
-    new = job | {"metadata": job["metadata"] | identity | {"resourceVersion": "1"}}
-    status = read_status(previous)
-    has_saved = (status.last_committed or status.last_checkpoint) is not None
-    if is_forced and not has_saved:
-        raise ClientError(f"--resume is {name}, but no local run of that name has a checkpoint; remove the option")
-    is_repeated_command = status.state is State.COMPLETE and "command" in job["spec"] and not is_forced
-    if not has_saved or is_repeated_command:
-        return new
-
-    changes = list_changes(previous["inputs"], job["inputs"])
+    before = previous.body
+    status = read_status(before)
+    project = before.get("place", job["place"])["project"]
+    if project != job["place"]["project"]:
+        raise ClientError(f"run {name} belongs to the directory {project}; continue it there, or use --name NEW_NAME")
+    inputs = job["inputs"]
+    changes = [field for field in before["inputs"] | inputs if before["inputs"].get(field) != inputs.get(field)]
     if changes and not is_forced:
+        raise ClientError(f"{', '.join(changes)} changed since run {name} was last started. {_offer_choices(name)}")
+    old_checkpoint = before["spec"]["checkpoint"]
+    is_in_store = stored is not None and stored.owner.uid == before["metadata"]["uid"]
+    has_same_run = job["spec"]["checkpoint"].get("run") == old_checkpoint.get("run")  # A copy has the original's UID.
+    has_store_moved = is_in_store and has_same_run
+    if "path" in old_checkpoint and not _has_same_store(job, before) and not has_store_moved:
         raise ClientError(
-            f"{', '.join(changes)} changed since run {name} saved its checkpoint. To start a new run, add --name"
-            f" NEW_NAME. To continue from that checkpoint with the change, add --resume {name}"
+            f"run {name} has its checkpoints in {old_checkpoint['path']}/{old_checkpoint.get('run', '')}, which this"
+            f" command does not name; use --store {old_checkpoint['path']} as before, or --name NEW_NAME"
         )
-    if "checkpoint.path" in changes or "checkpoint.run" in changes:
-        raise ClientError(f"the checkpoints of run {name} are not in the store that you have named; use its old store")
     if is_forced and status.state is State.COMPLETE:
         status = status.model_copy(update={"state": State.SUSPENDED, "success": None, "completion_time": None})
+    _protect_original(previous, status, is_forced=is_forced)
+
     # Every start has a new agent, so the planner has no outdated pod to replace.
     status = status.model_copy(update={"revision": None})
-    return job | {"metadata": previous["metadata"] | job["metadata"], "status": status.to_json()}
+    kept = {field: old_checkpoint[field] for field in PROTECTION_OPTIONS if field in old_checkpoint}
+    return job | {
+        "metadata": job["metadata"] | {key: before["metadata"][key] for key in ("uid", "creationTimestamp")},
+        "spec": job["spec"] | {"checkpoint": kept | job["spec"]["checkpoint"]},
+        "status": status.to_json(),
+    }
+
+
+def _protect_original(previous: RecordedJob, status: JobStatus, *, is_forced: bool) -> None:
+    """Raise ClientError if a run in a new place would write to what the one in its old place uses."""
+    name = previous.body["metadata"]["name"]
+    spec = previous.body["spec"]
+    shared = None if status.state is State.COMPLETE else previous.shared_directory
+    if previous.is_copy and previous.has_left_store_behind and "training" in spec:  # It saves nowhere else.
+        shared = spec["checkpoint"]["path"]
+    if shared:
+        original = previous.written["place"]["project"]
+        raise ClientError(
+            f"run {name} is a copy, and its files in {shared} belong to the original in {original}; continue it there,"
+            " or use --name NEW_NAME. If you meant to move the project, rename or remove the original first"
+        )
+    # From another machine, a copy of a running project looks like one that was killed and then moved.
+    may_still_run = not previous.is_copy and status.state not in (*TERMINAL, State.SUSPENDED)
+    if may_still_run and previous.has_left_store_behind and not is_forced:
+        raise ClientError(_describe_unreleased(previous.body))
+
+
+def continue_stored(job: Json, stored: StoredRun, previous: RecordedJob | None, *, is_forced: bool) -> Json:
+    """Return `job` as the next owner of a stored run. It has a status only if that is complete. Raises ClientError."""
+    name = job["metadata"]["name"]
+    store = job["spec"]["checkpoint"]["path"]
+    if is_forced:
+        return merge_template(job, {"metadata": {"annotations": {names.ANNOTATION_TAKE_OVER: stored.owner.uid}}})
+    if previous is not None and has_progress(previous.written) and not stored.is_complete:
+        owner = f"{stored.owner.namespace}/{stored.owner.name}"
+        raise ClientError(
+            f"job {owner!r:.130} has continued run {name} elsewhere, according to {store}. Once it has stopped, add"
+            f" --resume {name} to continue here from its newest checkpoint"
+        )
+    is_own = previous is not None and previous.body["metadata"]["uid"] == stored.owner.uid
+    if not (is_own or stored.owner.is_released or stored.is_complete):
+        raise ClientError(_describe_unreleased(job))
+    if not stored.has_checkpoints and not stored.is_complete:
+        return job
+    if stored.spec.get(CHECKSUM_FIELD) != compute_checksum(job):
+        raise ClientError(f"run {name} in {store} has another command, settings or data. {_offer_choices(name)}")
+    if stored.is_complete:
+        return job | {"status": JobStatus(state=State.COMPLETE).to_json()}
+    old_checkpoint = stored.spec.get("checkpoint")
+    for field, option in PROTECTION_OPTIONS.items():
+        if isinstance(old_checkpoint, dict) and field in old_checkpoint and field not in job["spec"]["checkpoint"]:
+            raise ClientError(
+                f"run {name} in {store} was started with {option}, and options are never taken from a store; repeat"
+                f" that option, or add --resume {name} to continue without it"
+            )
+    return job
+
+
+def _offer_choices(name: str) -> str:
+    return f"To start a new run, use --name NEW_NAME. To continue this one with the change, add --resume {name}"
+
+
+def _describe_unreleased(job: Json) -> str:
+    name = job["metadata"]["name"]
+    store = job["spec"]["checkpoint"]["path"]
+    return (
+        f"run {name} was killed or is still running elsewhere, and has not released {store}."
+        f" If it no longer runs, add --resume {name} to take it over. To start a new run, use --name NEW_NAME"
+    )

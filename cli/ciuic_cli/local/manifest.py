@@ -4,10 +4,9 @@ Each setting is applied, listed as not applied because it only concerns pods, or
 """
 
 import glob
-import hashlib
-import json
 import os
 import re
+import secrets
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from ciuic_api.spec.job_class import JobClass
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.wire.agent_config import CACHE_ENV, REDACT_ENV_PREFIX
 from deepseekjob import Task
+from deepseekjob.cluster.job_summary import get_command
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.machine import NAMESPACE
 from deepseekjob.errors import ClientError
@@ -34,6 +34,8 @@ from deepseekjob.project.datasets import find_base_directory, list_training_file
 from deepseekjob.project.manifest import apply_settings, build_project_job, generate_name
 from deepseekjob.project.values import check_values, find_package_option
 from deepseekjob.project.variables import protect_tokens
+
+from .one_machine import require_one_machine
 
 POD_FIELDS = (
     "className",
@@ -81,6 +83,7 @@ def build_local_job(task: Task, root: Path) -> LocalJob:
     if task.checkpoint_directory:
         task = replace(task, checkpoint_directory=str(Path(task.checkpoint_directory).expanduser().resolve()))
     apply_settings(task, job, JobClass(), None)
+    require_one_machine(get_command(spec), {**os.environ, **task.env})
     _refuse_fields(spec)
     environ = _build_environ(spec, task)
     _choose_hardware(spec, task, environ)
@@ -94,7 +97,7 @@ def build_local_job(task: Task, root: Path) -> LocalJob:
         environ.setdefault(CACHE_ENV, str(root / ".cache"))
     if errors := validate_job(job, "the job") or find_rule_errors(parse_spec(job)):
         raise ClientError("\n".join(errors))
-    _choose_store(spec, store_directory, root)  # The rules would refuse a directory.
+    _choose_store(spec, job["metadata"]["name"], store_directory, root)  # The rules would refuse a directory.
     suggest_checkpoint_pattern(spec)
     is_named = bool(task.name or task.resume or task.file)
     return LocalJob(job, environ, is_named=is_named, is_resume_forced=task.resume is not None)
@@ -116,7 +119,7 @@ def _refuse_options(task: Task) -> None:
 
 
 def _read_job(task: Task) -> Json:
-    """Return the job of the file or the command. The same command in the same directory gets the same name."""
+    """Return the job of the file or the command. A command without a name gets a new one each time."""
     job: Json = {}
     if task.file is not None:
         submission = read_submission(task.file, is_final=False)
@@ -127,8 +130,7 @@ def _read_job(task: Task) -> Json:
         job = without_nulls(submission.jobs[0])
         name = job["metadata"]["name"]
     else:
-        identity = json.dumps([str(Path.cwd()), task.command, task.env], sort_keys=True)
-        name = generate_name(Path.cwd().name, hashlib.sha256(identity.encode()).hexdigest()[:6])
+        name = generate_name(Path.cwd().name, secrets.token_hex(4))
     if task.command or not job:
         job = build_project_job(job, task, name, NAMESPACE)
     labels = {names.LABEL_WATCHDOG: "true"} | job["metadata"].get("labels", {})
@@ -239,7 +241,7 @@ def _resolve_paths(spec: Json, base: Path) -> None:
         spec["podTemplate"] = {"spec": {"containers": [trainer], "volumes": [volume]}}
 
 
-def _choose_store(spec: Json, directory: Path | None, root: Path) -> None:
+def _choose_store(spec: Json, name: str, directory: Path | None, root: Path) -> None:
     """Set `checkpoint.path`. A command's saves are already on a disk that lasts, so it needs no store."""
     checkpoint = spec["checkpoint"]
     path = checkpoint.get("path", "")
@@ -248,7 +250,10 @@ def _choose_store(spec: Json, directory: Path | None, root: Path) -> None:
     if directory is None and path:
         return
     saves = Path(checkpoint.get("directory") or Path.cwd())
-    if "training" in spec or (directory is not None and _find_device(directory) != _find_device(saves)):
+    is_on_other_disk = directory is not None and _find_device(directory) != _find_device(saves)
+    run = checkpoint.get("run") or names.default_run(NAMESPACE, name)
+    has_run = directory is not None and (directory / run).is_dir()
+    if "training" in spec or is_on_other_disk or has_run:
         checkpoint["path"] = str((directory or root).resolve())
         return
     unused = [key for key in ("path", "run", "s3", "keep", "transferConcurrency") if checkpoint.pop(key, None)]

@@ -26,6 +26,6 @@ def release_run(store: StoreConfig, job_uid: str) -> None:
     thread.join(RELEASE_SECONDS)
     if not is_released.is_set():
         report_warning(
-            "the store has not recorded that this run has stopped; to continue it elsewhere, give that job the"
-            f" annotation ciuic.io/take-over-run: {job_uid}"
+            "the store has not recorded that this run has stopped; to continue it on another machine, add --resume"
+            " with its name"
         )

@@ -1,32 +1,46 @@
-"""Opens a local run: takes its lock, decides whether it begins or continues, and parses its job once."""
+"""Opens a local run: takes its lock, lets `continuation.py` decide how it starts, and prepares its directory.
+
+Besides the usual fields, the stored job has its `inputs`, its `place` (see `recorded_job.py`) and `isNamed`. Each start
+of a command without a name is a new run, so such a start also deletes old ones that have nothing to continue.
+"""
 
 import importlib.util
-import json
+import os
+import secrets
 import shutil
 import sys
 import time
-import zlib
+import uuid
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
+from msgspec.structs import replace
+
 from ciuic_agent.guest import remove_leftovers
 from ciuic_api.spec.pod.merge import merge_template
-from ciuic_api.status.job import JobStatus
+from ciuic_api.status.job import JobStatus, State
+from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.model.world import Job
 from ciuic_operator.planner.lifecycle.validation import find_spec_problem
-from deepseekjob.cluster.job_summary import JobSummary, summarize_job
+from deepseekjob.cluster.job_summary import JobSummary, read_status, summarize_job
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.location import RunLocation
-from deepseekjob.cluster.machine import POLL_SECONDS, Machine, RunDirectory
+from deepseekjob.cluster.machine import POLL_SECONDS, ROOT_ENV, Machine, RunDirectory
+from deepseekjob.cluster.recorded_job import RecordedJob, describe_place, find_output_directory
 from deepseekjob.errors import ClientError
+from deepseekjob.notices import report_hint
 
-from .continuation import continue_or_begin, describe_inputs
+from . import continuation
 from .manifest import LocalJob
 
 LOCK_SECONDS = 3.0
 """Views take the lock for a moment, and the agent of a killed runner keeps it until the ranks are gone."""
+KEY_BYTES = 32
+KEPT_UNNAMED_RUNS = 20
+"""Of the unnamed runs that have nothing to continue, this many keep their logs and curves."""
 
 
 @dataclass(frozen=True)
@@ -57,6 +71,14 @@ class Run:
         """Return where the run is in its store, if it has one."""
         return RunLocation.from_job(self.body)
 
+    def add_identity(self, config: AgentConfig) -> AgentConfig:
+        """Add what lets a later start recognize the run, also in another directory or on another machine."""
+        archived = config.archived_job
+        if archived is not None:
+            archived = replace(archived, spec=archived.spec | {continuation.CHECKSUM_FIELD: self.program_checksum})
+        project = self.body["place"]["project"]
+        return replace(config, project=project, program_checksum=self.program_checksum, archived_job=archived)
+
     def summarize(self, status: JobStatus) -> JobSummary:
         return summarize_job(self.body | {"status": status.to_json()})
 
@@ -76,29 +98,176 @@ def open_run(machine: Machine, local_job: LocalJob) -> Run:
         raise ClientError(
             f"the built-in trainer is not installed in {sys.prefix}; run `pip install '.[trainer]'` in the repository"
         )
-    directory = machine.create_run(local_job.body["metadata"]["name"])
-    lock_fd = _lock_run(directory)
-    body = local_job.body | {"inputs": describe_inputs(spec)}
-    body = continue_or_begin(body, directory.read("job"), datetime.now(UTC), is_forced=local_job.is_resume_forced)
+    try:
+        directory = machine.create_run(local_job.body["metadata"]["name"])
+        machine.read_cluster_uid()  # Another user may own this file.
+        lock_fd = _lock_run(directory)
+        try:
+            return _open_locked(machine, local_job, directory, lock_fd)
+        except BaseException:
+            os.close(lock_fd)
+            raise
+    except OSError as error:
+        raise ClientError(
+            f"{error.strerror}: {error.filename or machine.root}. A local run needs a directory for its state and log;"
+            f" choose one that you can write to, as in `export {ROOT_ENV}=~/deepseekjob-runs`"
+        ) from error
+
+
+def _open_locked(machine: Machine, local_job: LocalJob, directory: RunDirectory, lock_fd: int) -> Run:
+    previous = directory.read_job()
+    body = continuation.name_stored_run(_build_new_job(machine, local_job), previous)
+    is_continued = False
+    if local_job.is_named:
+        body, is_continued = _continue_or_begin(body, previous, is_forced=local_job.is_resume_forced)
+    else:
+        _review_earlier_runs(machine, body)
     job = _parse_job(body)
     if problem := find_spec_problem(job):
         raise ClientError(problem[1])
-    if "status" not in body:
-        remove_hidden_files(directory)
-        for path in (*directory.path.glob("*.json"), directory.log, directory.rotated_log):
-            path.unlink(missing_ok=True)
-    return Run(
+    run = Run(
         machine=machine,
         directory=directory,
         job=job,
         environ=local_job.environ,
         lock_fd=lock_fd,
-        is_continued="status" in body,
+        is_continued=is_continued,
         is_named=local_job.is_named,
-        path_secret=job.uid.encode(),
-        program_checksum=zlib.crc32(json.dumps(body["inputs"], sort_keys=True).encode()),
+        path_secret=_obtain_key(directory),
+        program_checksum=continuation.compute_checksum(body),
         body=body,
     )
+    if job.status.state is State.COMPLETE:
+        return run
+    if run.location is not None and (original := machine.find_original(run.name, run.location)):
+        raise ClientError(
+            f"this project is a copy, and {run.location.uri} belongs to the original run in {original}; use --name"
+            " NEW_NAME or another --store"
+        )
+    if previous is not None and "status" in body:
+        _report_kept_options(local_job.body, body)
+        _follow_move(run, previous)
+    else:
+        remove_hidden_files(directory)
+        for path in (*directory.path.glob("*.json"), directory.log, directory.rotated_log):
+            path.unlink(missing_ok=True)
+    run.write_status(job.status)
+    return run
+
+
+def _build_new_job(machine: Machine, local_job: LocalJob) -> Json:
+    body = local_job.body
+    place = describe_place(machine.root)
+    created = datetime.now(UTC).isoformat(timespec="seconds")
+    identity = {"uid": str(uuid.uuid4()), "creationTimestamp": created, "generation": 1, "resourceVersion": "1"}
+    return body | {
+        "metadata": body["metadata"] | identity,
+        "inputs": continuation.describe_inputs(body["spec"], place["project"]),
+        "place": place,
+        "isNamed": local_job.is_named,
+    }
+
+
+def _continue_or_begin(job: Json, previous: RecordedJob | None, *, is_forced: bool) -> tuple[Json, bool]:
+    """Return the job to run, and whether it continues earlier progress. Raises ClientError."""
+    stored = None
+    if previous is not None and continuation.has_progress(previous.written):
+        with suppress(ClientError):  # The planner decides whether the saves on this machine are enough.
+            stored = _read_store(job)
+        continued = continuation.continue_recorded(job, previous, stored, is_forced=is_forced)
+        is_complete = read_status(continued).state is State.COMPLETE
+        if is_complete or stored is None or stored.owner.uid == continued["metadata"]["uid"]:
+            return continued, True
+        job = job | {"spec": continued["spec"]}
+    else:
+        stored = _read_store(job)
+    if stored is not None:
+        return continuation.continue_stored(job, stored, previous, is_forced=is_forced), stored.has_checkpoints
+    if is_forced and previous is None:
+        name = job["metadata"]["name"]
+        raise ClientError(
+            f"there is no run {name} to resume in {job['spec']['checkpoint'].get('path', job['place']['root'])}; name"
+            f" its store with --store, or begin it with --name {name} instead of --resume"
+        )
+    return job, False
+
+
+def _read_store(job: Json) -> continuation.StoredRun | None:
+    location = RunLocation.from_job(job)
+    if location is None:
+        return None
+    from .stored_run import read_stored_run  # Most starts do not need this slow import.
+
+    return read_stored_run(location)
+
+
+def _obtain_key(directory: RunDirectory) -> bytes:
+    """Return the key that signs restore paths. It is not in the job, which views and diagnostics show."""
+    path = directory.path / "path-key"
+    path.touch(0o600)
+    if path.stat().st_size != KEY_BYTES:
+        path.write_bytes(secrets.token_bytes(KEY_BYTES))
+    return path.read_bytes()
+
+
+def _report_kept_options(given: Json, job: Json) -> None:
+    kept = job["spec"]["checkpoint"].keys() - given["spec"]["checkpoint"].keys()
+    if options := [option for name, option in continuation.PROTECTION_OPTIONS.items() if name in kept]:
+        report_hint(f"Kept from the run's last start: {', '.join(options)}.")
+
+
+def _follow_move(run: Run, previous: RecordedJob) -> None:
+    """Let the agent find a command's saves after a change of the project directory or of --checkpoint-directory."""
+    has_new_store = previous.is_copy and previous.has_left_store_behind
+    if has_new_store and run.location is not None:
+        report_hint(f"This project is a copy, so its new checkpoints are stored in {run.location.uri}.")
+    old_home = find_output_directory(previous.written)
+    home = find_output_directory(run.body)
+    if run.job.spec.command and old_home and home and (previous.has_moved or home != old_home):
+        from ciuic_agent.saves.relocation import relocate_records  # Most starts do not need this slow import.
+
+        old_project = previous.written["place"]["project"]
+        project = run.body["place"]["project"]
+        relocate_records(run.job.uid, old_home, home, old_project, project, keeps_store=not has_new_store)
+
+
+def _review_earlier_runs(machine: Machine, job: Json) -> None:
+    """Mention the newest unfinished run of the same command, and delete the oldest runs that nobody can need."""
+    unfinished = []
+    disposable = []
+    for path in machine.root.glob("state/*/job.json"):
+        directory = RunDirectory(path.parent)
+        with suppress(OSError, ClientError):  # Another user's or a damaged run must not prevent this one.
+            earlier = directory.read_job()
+            if earlier is None or directory.is_running():
+                continue
+            entry = (path.stat().st_mtime_ns, path.parent.name)
+            is_same_command = all(earlier.body.get(key) == job[key] for key in ("inputs", "place"))
+            if is_same_command and continuation.is_unfinished(earlier.body):
+                unfinished.append(entry)
+            if continuation.is_disposable(earlier.body):
+                disposable.append(entry)
+    name = max(unfinished)[1] if unfinished else None
+    if name is not None:
+        report_hint(
+            f"This is a new run, although run {name} of the same command is unfinished. To continue that one instead,"
+            f" stop this one and add --name {name}."
+        )
+    for _, old_name in sorted(disposable)[:-KEPT_UNNAMED_RUNS]:
+        if old_name != name:
+            with suppress(OSError, ClientError):
+                _delete_unless_running(machine.get_run(old_name))
+
+
+def _delete_unless_running(directory: RunDirectory) -> None:
+    descriptor = directory.try_lock()
+    if descriptor is None:
+        return
+    try:
+        remove_hidden_files(directory)
+        shutil.rmtree(directory.path)
+    finally:
+        os.close(descriptor)
 
 
 def _parse_job(body: Json) -> Job:
@@ -121,9 +290,13 @@ def _lock_run(directory: RunDirectory) -> int:
 def remove_hidden_files(directory: RunDirectory) -> None:
     """Delete what the agents of a run that will not continue have left outside its directory."""
     remove_leftovers(directory.path)
-    if job := directory.read("job"):
-        saves = job["spec"]["checkpoint"].get("directory") or summarize_job(job).discovered_directory
-        if saves:
-            from ciuic_agent.saves.disk import find_state_dir  # Most starts do not need this slow import.
+    job = directory.read_job()
+    if job is None or "command" not in job.body["spec"] or job.shared_directory:
+        return
+    if saves := find_output_directory(job.body):
+        from ciuic_agent.saves.disk import find_state_dir  # Most starts do not need this slow import.
 
-            shutil.rmtree(find_state_dir(saves, job["metadata"]["uid"]) / "0", ignore_errors=True)
+        state = find_state_dir(saves, job.body["metadata"]["uid"])
+        shutil.rmtree(state / "0", ignore_errors=True)
+        with suppress(OSError):  # What a restart has moved aside stays.
+            state.rmdir()

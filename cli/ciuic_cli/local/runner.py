@@ -80,7 +80,7 @@ class Runner:
         self._token = ""
         self._secret = secrets.token_bytes()
         self._stop_requests = 0
-        self._was_killed = run.is_continued and self.job.status.state not in IDLE_STATES
+        self._was_killed = self.job.status.attempt > 0 and self.job.status.state not in IDLE_STATES
         self._has_started_ranks = False
         self._is_disk_failing = False
         self._now = SteadyClock()
@@ -220,7 +220,7 @@ class Runner:
         config = build_agent_config(self.job, incarnation, self._platform, no_pod, no_pod)
         config = msgspec.structs.replace(config, excluded_paths=(*config.excluded_paths, self._run.machine.root.name))
         self._store = config.store
-        config = msgspec.structs.replace(config, program_checksum=self._run.program_checksum)
+        config = self._run.add_identity(config)
         self._token = secrets.token_urlsafe()
         self.agent = GuestAgent(self._run.directory.path, config, self._run.environ, self._token, self._run.lock_fd)
         self._log_writer = threading.Thread(target=self._write_log, args=(self.agent.output,), daemon=True)

@@ -1,7 +1,8 @@
 """The runs of `run --local`, behind the interface of a cluster, so that every view works on them.
 
     deepseekjob-runs/
-      state/NAME/    the job with its status, its records and its log
+      state/NAME/    the job with its status, its records, its log and the key that signs its paths
+      places         the paths that this directory has had, by which a copy finds its original
       local/NAME/    the default store of the built-in trainer, with its checkpoints and its export
 
 The runner holds the lock of its state directory, and is the only writer of the job. Other commands leave their requests
@@ -33,6 +34,8 @@ from deepseekjob.notices import report_hint
 from .job_summary import read_status
 from .kube import Cluster, Json
 from .liveness import LEASE_PATH
+from .location import RunLocation
+from .recorded_job import RecordedJob, describe_place, move_job
 
 ROOT_ENV = "DEEPSEEKJOB_RUNS"
 NAMESPACE = "local"
@@ -72,6 +75,29 @@ class RunDirectory:
             return {}
         except ValueError as error:
             raise ClientError(f"{name}.json is damaged ({error}); move {self.path} away") from error
+
+    def read_job(self) -> RecordedJob | None:
+        """Return the job, which follows a moved or copied project to the current directory. Raises ClientError."""
+        job = self.read("job")
+        if not job:
+            return None
+        place = describe_place(self.path.parents[1])
+        old = job.get("place", place)
+        if old["root"] != place["root"]:
+            original = RunDirectory(Path(old["root"], "state", self.path.name))
+            return move_job(job, place, is_copy=self._is_copy_of(original))
+        # With DEEPSEEKJOB_RUNS, a project can move without its runs. A link may be left in its place.
+        if not os.access(old["project"], os.F_OK) or os.path.realpath(old["project"]) == place["project"]:
+            return move_job(job | {"place": old}, place, is_copy=False)
+        return RecordedJob(job, job)
+
+    def _is_copy_of(self, original: "RunDirectory") -> bool:
+        try:
+            return not original.path.samefile(self.path)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        except OSError:  # It may be another user's.
+            return True
 
     def write(self, name: str, document: Json) -> None:
         """Replace a document, so that a power failure leaves the old or the new one. Raises OSError."""
@@ -117,7 +143,25 @@ class Machine(Cluster):
             (self.root / ".gitignore").write_text("*\n")  # This also keeps it out of the uploads of `run`.
         run = self.get_run(name)
         run.path.mkdir(0o700, parents=True, exist_ok=True)
+        if self.root.resolve() not in self._list_places():
+            with (self.root / "places").open("ab") as file:
+                file.write(bytes(self.root.resolve()) + b"\n")
         return run
+
+    def _list_places(self) -> list[Path]:
+        with suppress(FileNotFoundError):
+            return [Path(os.fsdecode(line)) for line in (self.root / "places").read_bytes().splitlines()]
+        return []
+
+    def find_original(self, name: str, location: RunLocation) -> Path | None:
+        """Return the directory that this one was copied from, if its run `name` uses this place in a store."""
+        for root in self._list_places():
+            with suppress(OSError, ClientError):
+                job = Machine(root).get_run(name).read("job")
+                used = RunLocation.from_job(job) if job else None
+                if used is not None and used.uri == location.uri and not root.samefile(self.root):
+                    return root
+        return None
 
     def get_run(self, name: str) -> RunDirectory:
         if not names.OBJECT_NAME.fullmatch(name):
@@ -143,14 +187,14 @@ class Machine(Cluster):
 
     def get_job(self, name: str) -> Json:
         run = self.get_run(name)
-        job = run.read("job")
-        if not job:
+        recorded = run.read_job()
+        if recorded is None:
             raise NotFoundError(f"there is no run {name} in {self.root}; `deepseekjob list --local` lists the runs")
-        job = merge_template(job, run.read("requests"))
+        job = merge_template(recorded.body, run.read("requests"))
         status = read_status(job).model_copy(update={"next_incarnation": 1})
         if status.state not in TERMINAL and not run.is_running():  # A killed runner could not record this.
             job["spec"].setdefault("runPolicy", {})["suspend"] = True
-            message = "The run is stopped. To continue it, repeat its `deepseekjob run --local` command."
+            message = f"The run is stopped. To continue it, {_describe_repeat(name)}."
             stopped = {"state": State.SUSPENDED, "reason": str(Reason.SUSPENDED), "message": message, "ready_pods": 0}
             status = status.model_copy(update=stopped | dict.fromkeys(("problem", "wait", "eta_seconds")))
         return job | {"status": json.loads(names.localize_commands(json.dumps(status.to_json())))}
@@ -213,19 +257,23 @@ class Machine(Cluster):
 
     def suspend(self, job: Json, suspended: bool) -> None:
         if not suspended:
-            raise ClientError("a local run has no operator to resume it; repeat its `deepseekjob run --local` command")
+            raise ClientError(f"a local run has no operator to resume it; {_describe_repeat(job['metadata']['name'])}")
         super().suspend(job, suspended)
 
     def _patch_job(self, job: Json, body: Json) -> None:
         run = self.get_run(job["metadata"]["name"])
         run.write("requests", merge_template(run.read("requests"), body))
         if not run.is_running():
-            report_hint("This takes effect when you repeat the run's `deepseekjob run --local` command.")
+            report_hint(f"The run is stopped. This takes effect when you {_describe_repeat(run.path.name)}.")
 
     def _call(self, *_arguments: Any, **_options: Any) -> NoReturn:
         raise ClientError("this command needs a Kubernetes cluster, and does not work on local runs")
 
     _start_command = _call
+
+
+def _describe_repeat(name: str) -> str:
+    return f"repeat its command with `deepseekjob run --local --name {name}`"
 
 
 def _read_log(run: RunDirectory, follow: bool) -> Iterator[bytes]:

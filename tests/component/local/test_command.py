@@ -83,12 +83,11 @@ def test_killed_runner_costs_no_restart_and_an_edit_needs_consent(project: Path)
         run.wait_until(lambda job: job.last_checkpoint)
         assert "already running" in call(project, "run", "--local", "--name", "job", *TRAIN).stdout
     (project / "finish").touch()
-    (project / "train.py").write_text(f"{SCRIPT}\n# edited")
-    refused = call(project, "run", "--local", "--name", "job", *TRAIN)
-    assert refused.returncode == 1 and "train.py changed" in refused.stdout
+    refused = call(project, "run", "--local", "--name", "job", *TRAIN, "--edited")
+    assert refused.returncode == 1 and "command changed" in refused.stdout
     assert run.job.state == State.SUSPENDED
 
-    continued = call(project, "run", "--local", "--resume", "job", *TRAIN)
+    continued = call(project, "run", "--local", "--resume", "job", *TRAIN, "--edited")
     assert "starting from 3\n" in continued.stdout
     assert (run.job.state, run.job.restarts.total) == (State.COMPLETE, 0)
 

@@ -1,7 +1,6 @@
-"""What `run --local` makes of a job file, and when it continues a run."""
+"""What `run --local` makes of a job file."""
 
 import json
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -12,15 +11,12 @@ from ciuic_api.names import LOCAL_OPTION, localize_commands
 from ciuic_api.reasons import Reason, suggest_command
 from ciuic_cli.local import manifest
 from ciuic_cli.local.alerts import read_senders
-from ciuic_cli.local.continuation import continue_or_begin, describe_inputs
 from deepseekjob import ClientError, Task
 
 Json = dict[str, Any]
-NOW = datetime(2030, 1, 1, tzinfo=UTC)
 SCRIPT = {"command": ["python", "train.py"]}
 SECRET = {"env": [{"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "keys", "key": "key"}}}]}
 MOUNT = {"name": "trainer", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
-SAVED = {"lastCheckpoint": {"step": 5, "attempt": 1, "tier": "Directory", "at": "2030-01-01T00:00:00Z"}}
 
 
 @pytest.fixture(autouse=True)
@@ -87,37 +83,6 @@ def test_minimal_file_has_the_watchdog_and_may_name_a_pattern(tmp_path: Path) ->
 def test_saves_of_a_command_are_not_copied_to_the_same_disk(hints: list[str]) -> None:
     job = build(SCRIPT | {"checkpoint": {"path": "s3://bucket"}}, store="store")
     assert job.body["spec"]["checkpoint"] == {} and "store is not used" in hints[0]
-
-
-def test_only_the_same_command_has_the_same_name() -> None:
-    jobs = [manifest.build_local_job(Task(command=["train", rate]), Path()) for rate in ("0.1", "0.1", "0.2")]
-    first, same, other = (job.body["metadata"]["name"] for job in jobs)
-    assert first == same != other
-
-
-def begin(spec: Json, previous: Json, *, is_forced: bool = False) -> Json:
-    body = build(spec).body
-    return continue_or_begin(body | {"inputs": describe_inputs(body["spec"])}, previous, NOW, is_forced=is_forced)
-
-
-@pytest.mark.parametrize(
-    "command", [["train", "sft.yaml"], ["train", "--config=sft.yaml"], ["sh", "-c", "a sft.yaml"], ["sh", "run.sh"]]
-)
-def test_edited_configuration_is_not_continued_silently(command: list[str]) -> None:
-    spec = {"command": command}
-    Path("run.sh").write_text("train sft.yaml")
-    Path("sft.yaml").write_text("rate: 1")
-    previous = begin(spec, {}) | {"status": SAVED}
-    assert "status" in begin(spec | {"runPolicy": {"activeDeadlineSeconds": 60}}, previous)
-    Path("sft.yaml").write_text("rate: 2")
-    with pytest.raises(ClientError, match=r"sft\.yaml changed"):
-        begin(spec, previous)
-    assert begin(spec, previous, is_forced=True)["metadata"]["uid"] == previous["metadata"]["uid"]
-
-
-@pytest.mark.parametrize("status", [{"state": "Failed"}, SAVED | {"state": "Complete"}])
-def test_command_without_unfinished_progress_starts_again(status: Json) -> None:
-    assert "status" not in begin(SCRIPT, begin(SCRIPT, {}) | {"status": status})
 
 
 def test_receiver_with_only_a_secret_name_is_refused() -> None:
