@@ -140,7 +140,7 @@ def continue_recorded(job: Json, previous: RecordedJob, stored: StoredRun | None
     name = job["metadata"]["name"]
     before = previous.body
     status = read_status(before)
-    project = before.get("place", job["place"])["project"]
+    project = (before.get("place") or job["place"])["project"]
     if project != job["place"]["project"]:
         raise ClientError(f"run {name} belongs to the directory {project}; continue it there, or use --name NEW_NAME")
     inputs = job["inputs"]
