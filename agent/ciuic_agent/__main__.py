@@ -7,7 +7,8 @@ import signal
 if __name__ == "__main__":
     early_signals: list[int] = []
     # Install the handler before the slow imports, because the kernel drops signals for which PID 1 has no handler.
-    signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
+    for termination_signal in (signal.SIGTERM, signal.SIGRTMIN):
+        signal.signal(termination_signal, lambda number, _: early_signals.append(number))
 
     gc.disable()  # All other pods wait for the imports of a new one, which create little garbage.
     from ciuic_agent import container

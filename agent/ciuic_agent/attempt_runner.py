@@ -24,6 +24,7 @@ from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.diagnostics.recorder import DiagnosticsRecorder
 from ciuic_agent.health.gpu import GpuMonitor
 from ciuic_agent.health.gpu_selection import GuestGpus
+from ciuic_agent.host import get_host
 from ciuic_agent.interpreter import activate_packages
 from ciuic_agent.log_upload import LogUploader
 from ciuic_agent.peers.missing_files import MissingFiles
@@ -33,6 +34,7 @@ from ciuic_agent.preflight.runner import PreflightRunner
 from ciuic_agent.ranks import cleanup
 from ciuic_agent.ranks.entry_script import hash_entry_script
 from ciuic_agent.ranks.group import RankGroup
+from ciuic_agent.ranks.local_command import LocalRanks
 from ciuic_agent.supervisor import Effect, Facts
 from ciuic_agent.threads import Wakeup, run_in_thread
 from ciuic_api.runtime.tasks import spawn
@@ -80,7 +82,11 @@ class AttemptRunner:
         self._start_failure: AgentFailure | None = None
         self.rendezvous: str | None = None
         """The `host:port` that the attempt uses for its rendezvous if this pod is slot 0."""
-        self.ranks = RankGroup(config, launcher, setup.survivors, setup.standby, wakeup.set_threadsafe)
+        self._host = host = get_host(config)
+        if config.command and not host.owns_command:
+            self.ranks: RankGroup = LocalRanks(config, launcher, setup.survivors, wakeup.set_threadsafe)
+        else:
+            self.ranks = RankGroup(config, launcher, setup.survivors, setup.standby, wakeup.set_threadsafe)
         self._adoption_thread = ThreadPoolExecutor(1, "adoption")
         """A blocked volume can hold this thread forever, so nothing else depends on it."""
         self._eviction_thread = ThreadPoolExecutor(1, "cache eviction")
@@ -107,7 +113,7 @@ class AttemptRunner:
             threads=threads,
             on_change=wakeup.set,
         )
-        find_gpus = GuestGpus(config, setup.environ, self.ranks.read_used_gpus).find if config.is_guest else None
+        find_gpus = None if host.owns_gpus else GuestGpus(config, setup.environ, self.ranks.read_used_gpus).find
         self.gpus = GpuMonitor(wakeup.set_threadsafe, find_gpus)
         self.diagnostics = DiagnosticsRecorder(checkpoints.store, threads, wakeup.set, self.gpus.get_diagnostics)
         self._log_uploader: LogUploader | None = None
@@ -195,8 +201,8 @@ class AttemptRunner:
         is_stopping = self._pod.is_stopping
         reaped_codes = {rank.reaped_code for rank in processes.members.values()}
         exit_codes = set(self.ranks.get_exit_codes())  # A code is unknown until the rank's last output has been read.
-        if any(reaped_codes):
-            self._checkpoints.handle_rank_failed()
+        if processes.has_failed_rank or not is_stopping:
+            self._checkpoints.handle_rank_failed(processes.has_failed_rank)
         if processes.count_alive() or (None in exit_codes and not is_stopping):
             return
         ending = Ending.FAILED
@@ -403,7 +409,7 @@ class AttemptRunner:
 
     async def _identify_entry_script(self, attempt: int) -> None:
         config = self._pod.config
-        if config.code_digest is not None or not config.command:
+        if config.code_digest is not None or not config.command or not self._host.owns_command:
             return
         script = await run_in_thread(self._adoption_thread, partial(hash_entry_script, config.command, Path()))
         if isinstance(script, EntryScript) and self._pod.local.attempt == attempt:

@@ -15,9 +15,9 @@ import psutil
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR
 from ciuic_agent import log, prctl
-from ciuic_agent.interpreter import link_rank_package
+from ciuic_agent.host import get_host
 from ciuic_agent.ranks import processes
-from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.ranks.launch import AttachedLauncher, Launcher
 from ciuic_agent.ranks.parents import Standby
 from ciuic_api.names import AGENT_PATH
 from ciuic_api.wire import agent_config
@@ -46,7 +46,8 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
         sys.exit(f"{agent_config.ENV} is not set. The agent only runs in pods created by the DeepSeekJob operator.")
     config = agent_config.decode(text)
     register_environment(environ)
-    environ = hide_unassigned_gpus(environ, len(list(Path("/dev").glob("nvidia[0-9]*"))))
+    if get_host(config).owns_gpus:
+        environ = hide_unassigned_gpus(environ, len(list(Path("/dev").glob("nvidia[0-9]*"))))
     if config.archived_job is not None:
         log.keep_backlog()
     log.configure_logging()
@@ -54,15 +55,14 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
     memory_dir = Path(environ.get("CIUIC_MEMORY_PATH") or agent_config.MEMORY_TIER_PATH)
     memory_dir.mkdir(parents=True, exist_ok=True)
     scratch_dir = Path(environ.get("CIUIC_SCRATCH_PATH") or agent_config.SCRATCH_PATH)
-    launcher = Launcher(config, environ, memory_dir, scratch_dir)
+    create_launcher = Launcher if config.attachment is None else AttachedLauncher
+    launcher = create_launcher(config, environ, memory_dir, scratch_dir)
     is_in_container = Path(__file__).is_relative_to(AGENT_PATH)
     if is_in_container:
         mount_points = {partition.mountpoint for partition in psutil.disk_partitions(all=True)}
         launcher.caches.prepare(mount_points)
         if config.command and config.startup_hook:
             install_pth_files(environ.get("PATH", os.defpath), mount_points)
-    if config.is_guest:
-        link_rank_package(launcher.packages_dir)
     survivors = processes.Survivors()
     standby = None
     if config.prefork and not config.command:

@@ -14,12 +14,14 @@ from concurrent.futures import ThreadPoolExecutor
 from msgspec.structs import replace
 
 from ciuic.ipc.save_requests import Orders
+from ciuic.protocol.variables import needs_declared_save
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.restorer import Restorer
 from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_agent.checkpoints.source import CheckpointSource, Ending, UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
+from ciuic_agent.host import get_host
 from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.handoff import HandoffReceiver
@@ -29,12 +31,14 @@ from ciuic_agent.pod_state import PodState
 from ciuic_agent.saves.requests import SaveRequester
 from ciuic_agent.saves.source import ScriptSource
 from ciuic_agent.threads import Wakeup, run_in_thread
+from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     DELETION_CONFIRMATION_SECONDS,
     AgentState,
     CheckpointUse,
     Directive,
+    ScriptCheckpoint,
     UploadState,
 )
 from ciuic_store.backends.base import StoreRejectedError
@@ -71,7 +75,7 @@ class CheckpointCoordinator:
         """The digest of each file of the uploaded code by its path. The job's `Project` fills this in."""
         self._script: ScriptSource | None = None
         self.source, self.replicator, layout = self._create_source()
-        identity = None if pod.config.is_guest else heartbeat.create_identity()
+        identity = heartbeat.create_identity() if get_host(pod.config).has_peers else None
         self.peers = PeerMonitor(identity, pod.launcher.address, self.replicator)
         self.handoff = HandoffReceiver(layout, on_change)
         self._directive_at = time.monotonic()
@@ -244,7 +248,7 @@ class CheckpointCoordinator:
         attempt_dir = pod.launcher.get_attempt_dir(pod.local.attempt)
         if self._script is not None:
             restored = self._script.describe_use().newest
-            pod.launcher.has_resume_args = restored is not None and restored.has_resume_args
+            pod.launcher.has_resume_args = _uses_resume_args(pod.config, directive, restored)
             pod.launcher.checkpoint_environ = self._script.handle_ranks_starting(attempt_dir)
         if self._script is not None or pod.config.training is not None:
             attempt_dir.mkdir(parents=True, exist_ok=True)
@@ -253,9 +257,9 @@ class CheckpointCoordinator:
         # An earlier start would take the connections that the restore needs.
         self.replicator.begin_attempt(directive)
 
-    def handle_rank_failed(self) -> None:
+    def handle_rank_failed(self, has_failed: bool = True) -> None:
         if self._script is not None and self._ranks_started_at is not None:
-            self._script.handle_rank_failed()
+            self._script.handle_rank_failed(has_failed)
 
     def handle_ranks_exited(self, ending: Ending) -> None:
         """Tell the source that the ranks of the current attempt, if there were any, write nothing more."""
@@ -354,6 +358,14 @@ class CheckpointCoordinator:
             confirmed_at=confirmed_at,
         )
         self._uploader.set_context(context)
+
+
+def _uses_resume_args(config: AgentConfig, directive: Directive, restored: ScriptCheckpoint | None) -> bool:
+    if restored is not None and restored.has_resume_args:
+        return True
+    # With only an automatic save, the script's own option would find nothing to load.
+    is_left_to_script = directive.restore is None or not directive.restore.is_automatic
+    return directive.has_trained and is_left_to_script and not needs_declared_save(config.resume_args)
 
 
 def _open_store(pod: PodState) -> tuple[CheckpointRepository | None, str]:

@@ -14,8 +14,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.system import procfs
-from ciuic_agent import reaper
+from ciuic_agent import command_state, reaper
+from ciuic_agent.host import MACHINE
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import AgentConfig
 
@@ -48,7 +50,7 @@ class GuestAgent:
         (self.scratch_dir / "token").write_text(token)
         config = replace(
             config,
-            is_guest=True,
+            host="Machine",
             persistent_paths=("/",),
             private_shm_directory=None,
             volume_limits={},
@@ -68,14 +70,17 @@ class GuestAgent:
         }
         if config.training is not None:
             environ = {**_locate_hub_caches(environ), **environ}
+        descriptors = [lock_fd]
+        if config.attachment is not None:
+            descriptors += [*config.attachment.streams, *config.attachment.descriptors]
         self._process = subprocess.Popen(
             [*reaper.ISOLATED_PYTHON, "-m", reaper.__name__, *self._directories],
             env={**environ, **variables},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            pass_fds=[lock_fd],
-            start_new_session=True,
+            pass_fds=descriptors,
+            process_group=0,  # The command needs the terminal of this session, but the agent must not get its signals.
         )
         assert self._process.stdout is not None
         self.output = self._process.stdout
@@ -86,7 +91,9 @@ class GuestAgent:
         return self._process.poll()
 
     def terminate(self) -> None:
-        self._process.terminate()
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):
+            os.write(self._process.stdin.fileno(), bytes([MACHINE.termination_signal]))
 
     def close(self) -> None:
         """Kill whatever still runs, and delete the private directories. This blocks and may be repeated."""
@@ -123,12 +130,16 @@ def _list_directories(directory: Path) -> tuple[Path, Path, Path]:
 
 
 def _clean_up(directories: tuple[Path, Path, Path]) -> None:
-    variable = b"CIUIC_SCRATCH_PATH=" + bytes(directories[0])
+    variables = (b"CIUIC_SCRATCH_PATH=" + bytes(directories[0]), f"{ATTEMPT_DIR}=".encode() + bytes(directories[0]))
+    state = command_state.read_state(directories[0])
+
+    def is_marked(pid: int) -> bool:
+        return any(entry.startswith(variables) for entry in procfs.read_file(pid, "environ").split(b"\0"))
 
     def list_processes() -> list[int]:
         if not directories[0].exists():  # The reaper has done its work.
             return []
-        pids = [pid for pid in procfs.scan_processes() if variable in procfs.read_file(pid, "environ").split(b"\0")]
-        return pids + procfs.list_descendants(*pids)
+        pids = list(filter(is_marked, procfs.scan_processes()))
+        return command_state.select_processes_to_kill(pids + procfs.list_descendants(*pids), state)
 
     reaper.clean_up(list_processes, directories)

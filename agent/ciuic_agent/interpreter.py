@@ -6,25 +6,14 @@ It belongs to the job's image and differs from the agent's own interpreter.
 import os
 import re
 import shutil
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-import ciuic
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
+from ciuic_agent.host import PACKAGES_DIR
 from ciuic_api.wire.agent_config import AgentConfig
 
-TRAINER_PYTHON = "/opt/ciuic/venv/bin/python"
-"""The trainer image's interpreter, which must also be found if the pod overrides PATH."""
-PACKAGES_DIR = Path(ciuic.__file__).parent.parent
 _ELF_MAGIC = b"\x7fELF"
-
-
-def find_trainer_python(config: AgentConfig, environ: Mapping[str, str]) -> str:
-    """Return the interpreter for the built-in trainer: the trainer image's, or else the one on the container's PATH."""
-    if config.is_guest:
-        return sys.executable
-    return shutil.which(TRAINER_PYTHON) or shutil.which("python", path=environ.get("PATH", os.defpath)) or "python3"
 
 
 def is_python(program: str, path: str) -> bool:
@@ -67,12 +56,6 @@ def activate_packages(config: AgentConfig, environ: Mapping[str, str]) -> dict[s
         entries = (environ.get("PYTHONPATH"), str(directory / "site-packages"))
         activated["PYTHONPATH"] = os.pathsep.join(filter(None, entries))
     return activated
-
-
-def link_rank_package(directory: Path) -> None:
-    """Create a directory with only `ciuic`. pip puts it beside our dependencies, which must not hide the user's."""
-    directory.mkdir()
-    (directory / ciuic.__name__).symlink_to(PACKAGES_DIR / ciuic.__name__)
 
 
 def build_python_path(environ: Mapping[str, str], packages_dir: Path = PACKAGES_DIR) -> str:

@@ -1,7 +1,8 @@
 """The parent of a guest agent: `python -m ciuic_agent.reaper DIRECTORY...`.
 
-It does what the end of a pod would do. When the agent exits or standard input closes, it kills all of its descendants
-and deletes the directories. It is a separate process, so that this also happens if the agent hangs or is killed.
+It does what the end of a pod would do. When the agent exits or standard input closes, it kills the job's processes
+and deletes the directories. It is a separate process, so that this also happens if the agent hangs or is killed. The
+first directory is the agent's scratch directory.
 """
 
 import os
@@ -16,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ciuic.system import procfs, ptrace
+from ciuic_agent import command_state
 from ciuic_agent.prctl import become_subreaper, die_with_parent
 
 ISOLATED_PYTHON = (sys.executable, "-EPs" if sys.flags.no_user_site else "-EP")
@@ -39,17 +41,25 @@ def main() -> int:
     become_subreaper()
     os.environ[ptrace.TRACER_ENV] = str(os.getpid())
     command = [*ISOLATED_PYTHON, "-m", "ciuic_agent"]
-    agent = subprocess.Popen(command, stdin=subprocess.DEVNULL, preexec_fn=die_with_parent)
-    signal.signal(signal.SIGTERM, lambda *_: agent.terminate())
+    command_state.survive_forwarded_signals()
+    environ = procfs.undo_locale_coercion(os.environ)
+    agent = subprocess.Popen(
+        command, env=environ, stdin=subprocess.DEVNULL, close_fds=False, preexec_fn=die_with_parent
+    )
 
-    def kill_at_end_of_input() -> None:
-        os.read(0, 1)
+    def follow_input() -> None:
+        while request := os.read(0, 1):  # Each byte is a signal for the agent.
+            agent.send_signal(request[0])
         agent.kill()
 
-    threading.Thread(target=kill_at_end_of_input, daemon=True).start()
+    threading.Thread(target=follow_input, daemon=True).start()
     code = agent.wait()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # PID 1 of a rented container often reaps no zombies.
-    clean_up(lambda: procfs.list_descendants(os.getpid()), map(Path, sys.argv[1:]))
+    state = command_state.read_state(Path(sys.argv[1]))
+    clean_up(
+        lambda: command_state.select_processes_to_kill(procfs.list_descendants(os.getpid()), state),
+        map(Path, sys.argv[1:]),
+    )
     return code if code >= 0 else 128 - code
 
 

@@ -45,8 +45,10 @@ from ciuic_agent.attempt_runner import AttemptRunner
 from ciuic_agent.automatic_saves.storage import record_ordered_restart
 from ciuic_agent.bootstrap import AgentSetup
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
+from ciuic_agent.command_state import survive_forwarded_signals
 from ciuic_agent.container import TERMINATION_LOG, redact_termination_message, report_fatal_error
 from ciuic_agent.health.resource_pressure import ResourceMonitor
+from ciuic_agent.host import get_host
 from ciuic_agent.operator_client import OperatorClient
 from ciuic_agent.pod_state import AttemptMarker, PodState
 from ciuic_agent.publication import ResultPublication
@@ -82,8 +84,10 @@ class Runtime:
         )
         self._checkpoints = CheckpointCoordinator(self.pod, self._wakeup.set)
         self.runner = AttemptRunner(setup, self.pod, self._checkpoints, marker=marker, wakeup=self._wakeup)
-        guest_paths = (Path.cwd(), setup.launcher.disk_dir.parent, Path("/dev/shm")) if setup.config.is_guest else ()
-        self._resource_pressure = ResourceMonitor(setup.launcher.memory_dir, self._wakeup.set_threadsafe, guest_paths)
+        self._host = get_host(setup.config)
+        self._resource_pressure = ResourceMonitor(
+            self._host, setup.launcher.memory_dir, setup.launcher.disk_dir, self._wakeup.set_threadsafe
+        )
         self._reporter = Reporter(self.pod, self.runner, self._checkpoints, self._resource_pressure)
         self._archiver = archiver
         self._publication = ResultPublication(setup.config)
@@ -96,8 +100,10 @@ class Runtime:
         """
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGCHLD, self._wakeup.set)
-        loop.add_signal_handler(signal.SIGTERM, self._handle_sigterm)
-        if early_signals:
+        if not self._host.owns_command:
+            survive_forwarded_signals()
+        loop.add_signal_handler(self._host.termination_signal, self._handle_sigterm)
+        if self._host.termination_signal in early_signals:
             self._handle_sigterm()
         loop.add_reader(self._rank_socket, self._receive_rank_messages)
         self._resource_pressure.start()
@@ -116,7 +122,7 @@ class Runtime:
                 if exit_code is not None:
                     if self.pod.config.has_cache_disk and (exit_code == 0 or self.pod.is_terminating):
                         await asyncio.to_thread(self.pod.launcher.free_snapshot_disk)  # It outlives the pod.
-                    if self.pod.config.is_guest:
+                    if self._host.frees_held_saves:
                         await asyncio.to_thread(self._checkpoints.free_hidden_files)
                     return exit_code
                 self.runner.collect_diagnostics()
@@ -131,7 +137,7 @@ class Runtime:
     def _reap_ranks(self, now: float) -> None:
         """Collect the ranks that have exited. A failed one makes the next report urgent."""
         for rank in self.runner.ranks.reap(now, self.pod.directive):
-            level = logging.INFO if rank.exit_code in (0, STOPPED_EXIT_CODE) else logging.WARNING
+            level = logging.INFO if rank.exit_code in (0, STOPPED_EXIT_CODE) else self.runner.ranks.failure_log_level
             logger.log(level, "rank %s exited with code %s", rank.rank, rank.exit_code)
         self._receive_rank_messages()  # A rank's last messages must be in the same report as its exit.
 

@@ -42,7 +42,9 @@ def measure_available_memory(device: Device, env: RankEnv, training: Training) -
     host = cgroup_memory.measure_capacity_bytes(env.memory_limit_bytes) // env.local_world_size
     safe = min(host, int(NODE_MEMORY_FRACTION * psutil.virtual_memory().total) // env.local_world_size)
     file_bytes = estimate_file_bytes(training, env.world_size) * env.local_world_size
-    room_bytes = measure_disk_room(env.snapshot_disk_dir, env.disk_limit_bytes, file_bytes, is_guest=env.is_guest)
+    room_bytes = measure_disk_room(
+        env.snapshot_disk_dir, env.disk_limit_bytes, file_bytes, margin_fraction=env.disk_margin_fraction
+    )
     disk = room_bytes // env.local_world_size
     free, total = (0, 0) if device.is_cpu else device.module.mem_get_info()
     minimum_bytes = torch.tensor([host, safe, free, total, disk], device=device.torch)

@@ -16,10 +16,10 @@ import psutil
 
 from ciuic.protocol.units import format_bytes
 from ciuic.system import cgroup_memory
+from ciuic_agent.host import get_host
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Finding
 from ciuic_store.file_tier import MAX_PARTS
-from ciuic_store.snapshots.disk import GUEST_DISK_MARGIN_FRACTION, NODE_DISK_MARGIN_FRACTION
 
 MARGIN_FRACTION = 0.1
 """This share of a limit stays free when the job is at its peak and the automatic saves are at theirs."""
@@ -75,6 +75,7 @@ class Gauge:
 
     def __init__(self, config: AgentConfig, roots: dict[Medium, Path], *, is_restart_ordered: bool) -> None:
         self._config = config
+        self._host = get_host(config)
         self._roots = roots
         self._started_ns = time.time_ns()
         self._kills = cgroup_memory.read_memory_stats().kills
@@ -117,11 +118,10 @@ class Gauge:
                 peak_bytes=node.total if self._has_overflowed else node_bytes,
                 remedy="use nodes with more memory",
             ),
-            self._measure_volume(Medium.MEMORY, "the memory volume", 0.0, "remove its sizeLimit from spec.podTemplate"),
+            self._measure_volume(Medium.MEMORY, self._host.memory_tier_name, 0.0, self._host.memory_tier_remedy),
         ]
-        if self._config.is_guest:
-            shm = replace(limits.pop(), name="the run's share of /dev/shm", remedy="enlarge /dev/shm")
-            limits += [shm, replace(shm, size_bytes=self._config.memory_tier_bytes, peak_bytes=0)]
+        if (share_bytes := self._host.limit_memory_tier(self._config)) is not None:
+            limits.append(replace(limits[-1], size_bytes=share_bytes, peak_bytes=0))
         limit_bytes = min(filter(None, (stats.limit_bytes, self._config.memory_limit_bytes)), default=0)
         if limit_bytes:
             is_unsafe = self._has_overflowed or not stats.used_bytes
@@ -129,20 +129,14 @@ class Gauge:
                 name="the memory limit",
                 size_bytes=limit_bytes,
                 peak_bytes=limit_bytes if is_unsafe else peak_bytes,
-                remedy="raise limits.memory in spec.resources",
+                remedy=self._host.memory_remedy,
             )
             limits.insert(0, limit)
         return limits
 
     def _measure_disk(self) -> list[Limit]:
-        if self._config.is_guest:
-            remedy = "free space on that disk"
-            return [self._measure_volume(Medium.DISK, "the run's disk", GUEST_DISK_MARGIN_FRACTION, remedy)]
-        limits = [
-            self._measure_volume(
-                Medium.DISK, "the node's disk", NODE_DISK_MARGIN_FRACTION, "free space on the node's disk"
-            )
-        ]
+        name = self._host.disk_name
+        limits = [self._measure_volume(Medium.DISK, name, self._host.disk_margin_fraction, f"free space on {name}")]
         if self._config.disk_limit_bytes:
             limit = Limit(
                 name="the ephemeral-storage limit",

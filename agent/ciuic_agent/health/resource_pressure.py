@@ -6,7 +6,7 @@ A warning keeps its original text until it clears, so that fluctuating values do
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +15,7 @@ from stat import S_ISDIR
 from ciuic.protocol.units import format_bytes
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
+from ciuic_agent.host import POD, Host
 from ciuic_agent.threads import Worker
 from ciuic_store.volume_watch import watch_volume
 
@@ -71,22 +72,21 @@ def update_warnings(previous: Mapping[str, str], headrooms: Iterable[Headroom]) 
     return warnings
 
 
-def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume], *, is_guest: bool = False) -> Iterator[Headroom]:
+def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume], host: Host = POD) -> Iterator[Headroom]:
     """Yield the remaining capacity of the pod's memory and volumes. Each message is meant to follow the pod's name."""
-    memory_advice = "use less memory" if is_guest else "raise limits.memory in spec.resources"
     if memory.limit_bytes:
         used = f"{format_bytes(memory.used_bytes)} of {format_bytes(memory.limit_bytes)}"
         yield Headroom(
             resource="memory",
             free_fraction=1 - memory.used_bytes / memory.limit_bytes,
-            message=f"uses {used} of memory and will be killed at the limit; {memory_advice}",
+            message=f"uses {used} of memory and will be killed at the limit; {host.memory_remedy}",
         )
     share = f"{memory.stalled:.0%} of the last minute"
     yield Headroom(
         resource="pressure",
         free_fraction=1 - memory.stalled,
         threshold=1 - MAX_STALLED_FRACTION,
-        message=f"was stalled waiting for memory for {share}; {memory_advice}",
+        message=f"was stalled waiting for memory for {share}; {host.memory_remedy}",
     )
     for volume in volumes:
         free = f"{format_bytes(volume.free_bytes)} of {format_bytes(volume.size_bytes)}"
@@ -97,9 +97,7 @@ def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume], *, is_guest
                 resource="node", free_fraction=free_fraction, threshold=MIN_NODE_FREE_FRACTION, message=message
             )
         elif volume.free_bytes < SUFFICIENT_BYTES:
-            remedy = (
-                "raise memory.shm" if volume.path == "/dev/shm" and not is_guest else "free space or enlarge the volume"
-            )
+            remedy = host.shm_remedy if volume.path == "/dev/shm" else "free space or enlarge the volume"
             message = f"has {free} left in {volume.path}; {remedy}"
             yield Headroom(resource=volume.path, free_fraction=free_fraction, message=message)
         if volume.total_inodes and 0 <= volume.free_inodes < SUFFICIENT_INODES:  # Ceph reports -1
@@ -158,11 +156,11 @@ def list_guest_volumes(paths: Iterable[Path]) -> Iterator[Volume]:
 class ResourceMonitor:
     """Polls memory and disk usage in a dedicated thread, because a network volume can block forever."""
 
-    def __init__(self, memory_tier: Path, on_change: Callable[[], None], guest_paths: Sequence[Path]) -> None:
+    def __init__(self, host: Host, memory_tier: Path, disk_dir: Path, on_change: Callable[[], None]) -> None:
         """Create the monitor. `on_change` is called in its thread whenever a resource warning is raised or cleared."""
         self._memory_tier = memory_tier
-        self._guest_paths = guest_paths
-        """The directories that a guest uses. If there are none, all mounts belong to the job."""
+        self._host = host
+        self._directories = host.list_used_directories(disk_dir)
         self._on_change = on_change
         self._warnings: Mapping[str, str] = {}
 
@@ -175,11 +173,11 @@ class ResourceMonitor:
 
     def _poll_forever(self) -> None:
         while True:
-            if self._guest_paths:
-                volumes = list_guest_volumes(self._guest_paths)
+            if self._directories is not None:
+                volumes = list_guest_volumes(self._directories)
             else:
                 volumes = list_volumes(Path("/proc/self/mounts").read_text(), self._memory_tier)
-            headrooms = compute_headroom(cgroup_memory.read_memory_stats(), volumes, is_guest=bool(self._guest_paths))
+            headrooms = compute_headroom(cgroup_memory.read_memory_stats(), volumes, self._host)
             warnings = update_warnings(self._warnings, headrooms)
             if warnings != self._warnings:
                 self._warnings = warnings

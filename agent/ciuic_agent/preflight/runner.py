@@ -15,6 +15,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from ciuic.protocol.accelerators import parse_vendor
+from ciuic_agent.host import get_host
 from ciuic_agent.preflight.benchmark import run_benchmark
 from ciuic_agent.preflight.gpus import GpuCheck, check_gpus, describe_as_warning, describe_unknown
 from ciuic_agent.preflight.network import UPDATE_ADVICE, check_network, has_lost_link, run_probe, start_probe_server
@@ -42,14 +43,12 @@ from ciuic_api.wire.preflight import (
 
 logger = logging.getLogger(__name__)
 
-MIN_SHM_BYTES = 64 * 1024**2
-
 
 def check_shared_memory(config: AgentConfig, environ: Mapping[str, str]) -> Preflight:
     """Check that /dev/shm is large enough for collective operations."""
     volume = os.statvfs("/dev/shm")
     size = volume.f_blocks * volume.f_frsize
-    if size >= MIN_SHM_BYTES or config.is_guest:  # A guest cannot change the size, and may need none.
+    if size >= get_host(config).min_shm_bytes:
         return Preflight()
     message = f"/dev/shm has {size // 2**20} MiB, but collective operations need at least 64 MiB"
     return Preflight(
@@ -123,13 +122,14 @@ class PreflightRunner:
         self._launcher = launcher
         self._threads = threads
         self._on_change = on_change
-        self._probe_port = start_probe_server(boot) if config.interface == AUTO and not config.is_guest else 0
+        host = get_host(config)
+        self._probe_port = start_probe_server(boot) if config.interface == AUTO and host.has_peers else 0
         self._mode = PreflightMode.REQUIRE
         self._checked: Preflight | None = None
         self._gpus: GpuCheck | None = GpuCheck(facts={})
         """The result of the GPU probe, or None while the ranks must wait for it."""
-        # A guest's command may choose any GPUs of the machine, and the probe must not run on those of others.
-        self._may_probe_gpus = config.accelerator == "nvidia" and not (config.is_guest and config.command)
+        # A command may choose any GPUs of a shared machine, and the probe must not run on those of others.
+        self._may_probe_gpus = config.accelerator == "nvidia" and (host.owns_gpus or not config.command)
         self._is_gpu_probe_due = self._may_probe_gpus
         self._gpu_task: asyncio.Task[None] | None = None
         self._probes: dict[ProbeTarget, Probe] = {}
@@ -254,6 +254,8 @@ class PreflightRunner:
                 return
 
     def _run_checks(self) -> Preflight:
+        if self._config.attachment is not None:
+            return Preflight()  # The command starts whatever they find, and gets none of their variables.
         if self._checked is not None and self._checked.benchmark_port:
             port = self._checked.benchmark_port
         else:

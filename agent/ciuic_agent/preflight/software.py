@@ -11,7 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from ciuic_agent.interpreter import find_trainer_python, is_python
+from ciuic_agent.host import get_host
+from ciuic_agent.interpreter import is_python
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.preflight import Preflight, PreflightProblem, Severity
 
@@ -54,7 +55,7 @@ class _Interpreter(msgspec.Struct):
 def find_rank_python(config: AgentConfig, environ: Mapping[str, str]) -> str | None:
     """Return the Python that most likely runs the ranks, or None if the image has none."""
     if not config.command:
-        return find_trainer_python(config, environ)
+        return get_host(config).find_trainer_python(environ)
     path = environ.get("PATH", os.defpath)
     program = shutil.which(config.command[0], path=path)
     if program is not None:

@@ -9,7 +9,6 @@ import asyncio
 import logging
 import math
 import os
-import signal
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +22,7 @@ from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.processes import ProcessRecord, read_workers
 from ciuic.ipc.progress import Activity, Progress, ProgressReader
 from ciuic.system import cgroup_memory, procfs
+from ciuic_agent.host import get_host
 from ciuic_agent.ranks import ray_cluster
 from ciuic_agent.ranks.activity import ActivityTracker
 from ciuic_agent.ranks.cleanup import SharedMemoryCleaner
@@ -33,7 +33,7 @@ from ciuic_agent.ranks.log_watch import LogWatcher
 from ciuic_agent.ranks.loss_lines import LossTracker
 from ciuic_agent.ranks.parents import OTHER_SIZE_OBSTACLE, CommandParents, ForkedRanks, Standby
 from ciuic_agent.ranks.per_node import LauncherProcesses, WorkerDiscovery
-from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, interrupt_shells, start_rank
+from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, start_rank
 from ciuic_agent.ranks.ray_cluster import RayCluster
 from ciuic_agent.ranks.reporting import (
     MetricsTracker,
@@ -52,7 +52,6 @@ from ciuic_agent.rdma.transport import TransportDetector, has_open_device
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.limits import MAX_RANKS
 from ciuic_api.wire.messages import (
-    UNKNOWN_SIGNAL_EXIT_CODE,
     AgentFailure,
     Directive,
     ForkPoint,
@@ -80,6 +79,8 @@ Start = Callable[[], None]
 class RankGroup:
     """Starts this pod's ranks and tracks their progress, warnings and failures."""
 
+    failure_log_level = logging.WARNING
+
     def __init__(
         self,
         config: AgentConfig,
@@ -91,13 +92,13 @@ class RankGroup:
         """Create an empty group of ranks. `wake` is called from any thread when a log rule matches or a rank ends."""
         self._launcher = launcher
         self._wake = wake
-        self._is_guest = config.is_guest
+        self._host = get_host(config)
         self._attempt = 0
         self._survivors = survivors
         self._standby = standby
         self._shared_memory = SharedMemoryCleaner(config, launcher.memory_dir)
         self.parents: CommandParents | None = None
-        if config.command and config.prefork and config.startup_hook:
+        if config.command and config.prefork and config.startup_hook and self._host.owns_command:
             self.parents = CommandParents(launcher, config, survivors, wake)
         self._kept: RankProcesses | None = None
         """The command of an earlier attempt, if its parents have been kept, or that of a warm-up."""
@@ -179,8 +180,6 @@ class RankGroup:
         if self.parents is not None and self._survivors.parents:
             self.parents.terminate_workers(self._ranks)
             return
-        if self._is_guest:
-            interrupt_shells(os.getpid(), procfs.scan_processes())
         self.processes.terminate()
 
     async def check_parents(self) -> None:
@@ -323,11 +322,14 @@ class RankGroup:
     ) -> tuple[RankProcesses, Start]:
         """Return the processes and the start of a command that runs once per pod, such as `torchrun`."""
         discovery = self._discovery or WorkerDiscovery(directory, True, self._launcher.nodes, time.monotonic())
-        processes = LauncherProcesses(discovery, exits, self._survivors, self._wake)
+        processes = self._create_command(discovery, exits)
         spec = self._launcher.build_node_spec(specs[0])
         if directive.starts_ray:
             spec = ray_cluster.build_node_spec(spec, directive, self._launcher.address, directory)
         return processes, partial(processes.start_launcher, spec, [rank.number for rank in specs], self._match_line)
+
+    def _create_command(self, discovery: WorkerDiscovery, exits: ProgramExits) -> LauncherProcesses:
+        return LauncherProcesses(discovery, exits, self._survivors, self._wake)
 
     def _start_each(
         self, processes: RankProcesses, specs: Sequence[RankSpec], directory: Path, listener_fd: int | None
@@ -534,8 +536,8 @@ class RankGroup:
         if all(code in (None, 0) for code in self.get_exit_codes()) and not self.is_aborting(now):
             return None
         oom_kill = cgroup_memory.detect_oom_kill(self._memory_at_start, cgroup_memory.read_memory_stats())
-        if self._is_guest and {-signal.SIGKILL, UNKNOWN_SIGNAL_EXIT_CODE}.isdisjoint(self.get_exit_codes()):
-            oom_kill = None  # The victim may belong to another program in the same cgroup.
+        if not self._host.is_oom_victim(self.get_exit_codes()):
+            oom_kill = None
         ranks = self._ranks
         failure = find_first_failure(ranks, now, oom_kill, idle_gpus)
         if failure is None or not Fact.MEGATRON.read(self._attempt_dir):

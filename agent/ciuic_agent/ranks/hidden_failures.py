@@ -12,6 +12,7 @@ code.
 
 import logging
 import signal
+from collections import deque
 from collections.abc import Container
 from dataclasses import astuple, dataclass, replace
 from pathlib import Path
@@ -37,6 +38,7 @@ class ProgramExit:
     error: FatalError
     exit_code: int
     seen_at: float
+    is_tolerated: bool = False
 
     def is_overdue(self, now: float) -> bool:
         return now - self.seen_at >= PROPAGATION_SECONDS
@@ -49,6 +51,8 @@ class ProgramExits:
         self._directory = attempt_dir
         self.ranks_per_node = ranks_per_node
         self._has_worker = False
+        self.trainings: deque[ProgramExit] = deque(maxlen=processes.MAX_RECORDS)
+        """The workers and launchers that have ended, with their real exit codes."""
         self._failures: dict[int, ProgramExit] = {}
         """The first failed worker or launcher of each local rank."""
         self._latest: dict[int, ProgramExit] = {}
@@ -114,6 +118,8 @@ class ProgramExits:
     def _note_exit(self, record: ProcessRecord, exit_code: int, now: float) -> None:
         program = record.program
         ended = ProgramExit(record.pid, program, record.error, 0 if record.is_tolerated else exit_code, now)
+        if self._describe_program(record).role in (ProcessRole.WORKER, ProcessRole.LAUNCHER):
+            self.trainings.append(replace(ended, exit_code=exit_code, is_tolerated=record.is_tolerated))
         local_rank = program.local_rank % self.ranks_per_node
         if program.role and program.started_at >= self._last_exits.get(local_rank, ended).program.started_at:
             self._last_exits[local_rank] = ended

@@ -22,9 +22,10 @@ from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, parse_vendor
-from ciuic.system import cgroup_memory
+from ciuic.system import cgroup_memory, procfs
 from ciuic.system.cgroup_cpu import count_usable_cpus
-from ciuic_agent.interpreter import PACKAGES_DIR, activate_packages, build_python_path, find_trainer_python
+from ciuic_agent.host import get_host
+from ciuic_agent.interpreter import activate_packages, build_python_path
 from ciuic_agent.ranks import shell
 from ciuic_agent.ranks.caches import CacheVolume
 from ciuic_api.launchers import expand_command
@@ -108,6 +109,7 @@ class Launcher:
 
     def __init__(self, config: AgentConfig, environ: Mapping[str, str], memory_dir: Path, scratch_dir: Path) -> None:
         self._config = config
+        self._host = get_host(config)
         self.command = config.command
         """The user's command, which may start workers of its own. It is empty for the built-in trainer."""
         self._environ = environ
@@ -115,7 +117,7 @@ class Launcher:
         """The directory of the memory tier, which holds the in-memory checkpoints."""
         self.disk_dir = Path(environ.get("CIUIC_DISK_PATH") or memory_dir.with_name(Path(DISK_PATH).name))
         self.scratch_dir = scratch_dir
-        self.packages_dir = scratch_dir / "packages" if config.is_guest else PACKAGES_DIR
+        self.packages_dir = self._host.prepare_packages(scratch_dir)
         self.caches = CacheVolume(config, environ)
         self.socket_path = scratch_dir / "messages.sock"
         self.log_dir = scratch_dir / "logs"
@@ -230,7 +232,9 @@ class Launcher:
             raise MemoryTierFull("the pod has no room for snapshots")
         if any(path.is_symlink() for path in self.memory_dir.glob("rank-*/buffer-0")):
             return self._snapshot_disk_dir
-        disk_bytes = measure_disk_room(self._snapshot_disk_dir, self._snapshot_limit_bytes, is_guest=config.is_guest)
+        disk_bytes = measure_disk_room(
+            self._snapshot_disk_dir, self._snapshot_limit_bytes, margin_fraction=self._host.disk_margin_fraction
+        )
         layout = choose_snapshot_layout(
             shard_bytes * config.ranks_per_node,
             cgroup_memory.measure_capacity_bytes(config.memory_limit_bytes),
@@ -271,7 +275,7 @@ class Launcher:
         for port in random.sample(RENDEZVOUS_PORTS, MAX_PORT_TRIES):
             listener = socket.socket(family)
             try:
-                listener.bind((self.address if self._config.is_guest else "", port))
+                listener.bind((self._host.listen_address, port))
                 listener.listen(LISTEN_BACKLOG)
             except OSError:
                 listener.close()
@@ -403,7 +407,7 @@ class Launcher:
                 memory_limit_bytes=config.memory_limit_bytes,
                 disk_limit_bytes=self._snapshot_limit_bytes,
                 snapshot_disk_dir=self._snapshot_disk_dir,
-                is_guest=config.is_guest,
+                disk_margin_fraction=self._host.disk_margin_fraction,
                 training_file=training_file,
                 restore=directive.restore.checkpoint if directive.restore else None,
                 skips=_find_link(directive).skipped_samples,
@@ -415,7 +419,7 @@ class Launcher:
                 job=f"{config.namespace}/{config.job}",
                 job_uid=config.job_uid,
                 grace_seconds=config.grace_seconds,
-                dataset_dir=(self.disk_dir if config.is_guest else self.scratch_dir) / "datasets",
+                dataset_dir=self._host.choose_dataset_dir(self.scratch_dir, self.disk_dir),
                 store=store,
                 cache_bytes=config.cache_bytes,
                 log_dir=self.log_dir / f"attempt-{directive.attempt}",
@@ -436,9 +440,6 @@ class Launcher:
         """
         environ = {name: value for name, value in first.environ.items() if name not in RANK_VARIABLES}
         environ.setdefault("FORCE_TORCHRUN", "1")  # LLaMA-Factory otherwise trains alone in a pod with one device.
-        if launchers.CHOOSES_SIZE in environ:
-            for name in {"FORCE_TORCHRUN", "NNODES", "NPROC_PER_NODE", "PET_NPROC_PER_NODE"} - self._environ.keys():
-                del environ[name]
         environ |= {"RANK": environ["NODE_RANK"], "WORLD_SIZE": str(self.nodes)}
         command = self._build_command({**first.environ, **environ})
         return RankSpec(first.number, command, environ, first.progress_file)
@@ -453,8 +454,7 @@ class Launcher:
     def _build_command(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         if self.command:
             return (*expand_command(self.command, environ), *self.expand_resume_args(environ))
-        options = "-uP" if self._config.is_guest else "-u"  # The user's working directory may have any modules.
-        return (find_trainer_python(self._config, self._environ), options, "-m", "ciuic_trainer")
+        return (self._host.find_trainer_python(self._environ), self._host.trainer_options, "-m", "ciuic_trainer")
 
     def expand_resume_args(self, environ: Mapping[str, str]) -> tuple[str, ...]:
         if not self.has_resume_args:
@@ -475,19 +475,18 @@ class Launcher:
     def list_variables(self) -> tuple[Variable, ...]:
         """Return the tuning variables of the ranks with their reasons. A value in the container's environment wins."""
         threads = max(1, count_usable_cpus() // self._config.ranks_per_node)
-        defaults = {
+        sizing = {
             "OMP_NUM_THREADS": (str(threads), "the pod's CPUs divided by its ranks"),
             "DS_ACCELERATOR": (parse_vendor(self._config.accelerator).device, "follows spec.accelerator"),
+        }
+        defaults = {
+            **self._host.choose_variables(self._config, sizing),
             "PYTHONUNBUFFERED": ("1", "log lines appear immediately"),
             "PYTHONFAULTHANDLER": ("1", "a native crash prints its Python frames"),
             "PYTORCH_NVML_BASED_CUDA_CHECK": ("1", "keeps torch.cuda.is_available() from initializing CUDA"),
         }
         if (interface := find_interface_name(self.address)) is not None:
             defaults["GLOO_SOCKET_IFNAME"] = (interface, "has the pod's IP; the host name may resolve to loopback")
-        if self._config.is_guest:
-            defaults["NCCL_SOCKET_IFNAME"] = ("lo", "all ranks are on this machine")
-            if self.command:  # Its results must equal those of a run without us.
-                del defaults["OMP_NUM_THREADS"], defaults["DS_ACCELERATOR"]
         if not self.command and "PYTORCH_ALLOC_CONF" not in self._environ:
             reason = "avoids a cache flush in every step when GPU memory is nearly full"
             defaults["PYTORCH_CUDA_ALLOC_CONF"] = ("expandable_segments:True", reason)
@@ -519,6 +518,21 @@ class Launcher:
         if self._uses_startup_hook:
             base["PYTHONPATH"] = os.pathsep.join((str(SITE_DIR), base["PYTHONPATH"]))
         return base
+
+
+class AttachedLauncher(Launcher):
+    """Starts a local command as its user has typed it. It gains only the hook and the variables that the hook reads."""
+
+    def build_node_spec(self, first: RankSpec) -> RankSpec:
+        given = procfs.undo_locale_coercion(self.filter_environ())
+        ours = _select_own_variables(super().build_node_spec(first).environ)
+        environ = given | ours | {launchers.ATTACHED: "1"}
+        del environ["CIUIC_SCRATCH_PATH"]  # It marks the processes that end with the agent.
+        environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(SITE_DIR), given.get("PYTHONPATH"))))
+        return RankSpec(first.number, (*self.command, *self.expand_resume_args(environ)), environ, first.progress_file)
+
+    def list_variables(self) -> tuple[Variable, ...]:
+        return ()
 
 
 # --- The variables that launchers read ---

@@ -198,12 +198,15 @@ class LauncherProcesses(RankProcesses):
         members = {number: RankProcess(rank=number, pid=None) for number in ranks}
         for local_rank, rank in enumerate(members.values()):
             self._open_output(local_rank, rank, on_line)
-        pipe = os.pipe()
-        environ = {**spec.environ, launchers.OUTPUT_INODE: str(os.fstat(pipe[0]).st_ino)}
-        self._launcher = start_rank(spec.number, spec.command, environ, on_line, self._wake, pipe=pipe)
+        self._launcher = self._start_command(spec, on_line)
         for rank in members.values():
             rank.launcher = self._launcher
         self.members = members
+
+    def _start_command(self, spec: RankSpec, on_line: LineCallback) -> RankProcess:
+        pipe = os.pipe()
+        environ = {**spec.environ, launchers.OUTPUT_INODE: str(os.fstat(pipe[0]).st_ino)}
+        return start_rank(spec.number, spec.command, environ, on_line, self._wake, pipe=pipe)
 
     def _open_output(self, local_rank: int, rank: RankProcess, on_line: LineCallback) -> None:
         path = launchers.get_output_pipe(self._discovery.attempt_dir, local_rank)
@@ -359,10 +362,13 @@ class LauncherProcesses(RankProcesses):
             if rank.pid is None and rank.reaped_code is None:
                 rank.record_exit(exit_code, rank.exited_at or now)
         if exit_code and not self._is_stopping and not any(rank.reaped_code for rank in ranks):
-            logger.warning("the command exited with code %s although no worker had failed", exit_code)
+            self._log_failed_command(exit_code)
             ranks[0].exit_code = None
             ranks[0].lines.clear()
             ranks[0].record_exit(exit_code, now)
+
+    def _log_failed_command(self, exit_code: int) -> None:
+        logger.warning("the command exited with code %s although no worker had failed", exit_code)
 
     def _add_error_lines(self, rank: RankProcess) -> None:
         """Complete the last lines of a failed rank whose worker never started or wrote its output elsewhere."""

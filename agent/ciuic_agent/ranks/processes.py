@@ -143,17 +143,22 @@ def start_rank(
         process.pid = _fork_or_exec(command, environ, fork, writer, listener_fd)
     except (OSError, ValueError) as error:
         os.close(reader)
-        process.reaped_code = NOT_FOUND_EXIT_CODE if isinstance(error, FileNotFoundError) else NOT_STARTED_EXIT_CODE
-        if isinstance(error, OSError) and error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENOEXEC):
-            process.error = FatalError(type(error).__name__)  # The command may exist, as on a stale mount.
-        line = f"the command {command[0]} cannot be started: {error}"
-        process.lines.append(redact(line))
-        write_line(f"[rank {rank}] {line}".encode(errors="replace"))
+        record_start_error(process, command, error)
         return process
     finally:
         os.close(writer)
     start_forwarding(process, reader, on_line, on_eof)
     return process
+
+
+def record_start_error(process: RankProcess, command: Sequence[str], error: Exception) -> None:
+    """Give a process that could not be started the exit code that a shell would."""
+    process.reaped_code = NOT_FOUND_EXIT_CODE if isinstance(error, FileNotFoundError) else NOT_STARTED_EXIT_CODE
+    if isinstance(error, OSError) and error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENOEXEC):
+        process.error = FatalError(type(error).__name__)  # The command may exist, as on a stale mount.
+    line = f"the command {command[0]} cannot be started: {error}"
+    process.lines.append(redact(line))
+    write_line(f"[rank {process.rank}] {line}".encode(errors="replace"))
 
 
 def start_forwarding(process: RankProcess, reader: int, on_line: LineCallback, on_eof: Callable[[], None]) -> None:
@@ -222,6 +227,8 @@ class Survivors:
     """The parents of a custom command's workers. While there are any, only their descendants are killed."""
     is_warming_up: bool = False
     """Whether a custom command is on its way to its fork points. It has no workers yet, so nothing is killed."""
+    select_others: Callable[[list[int]], list[int]] = list
+    """Returns those of the agent's descendants that may be killed. In a pod, these are all."""
 
 
 @dataclass
@@ -249,6 +256,10 @@ class RankProcesses:
 
     def close_pipes(self) -> None:
         """Release the output pipes that the agent holds open for workers."""
+
+    @property
+    def has_failed_rank(self) -> bool:
+        return any(rank.reaped_code for rank in self.members.values())
 
     def count_alive(self) -> int:
         return sum(rank.exit_code is None for rank in self.list_tracked())
@@ -291,7 +302,7 @@ class RankProcesses:
         if self.survivors.parents:
             return procfs.list_descendants(*self.survivors.parents)
         known = {rank.running_pid for rank in self.list_tracked()} | {self.survivors.standby}
-        return [pid for pid in procfs.list_descendants(os.getpid()) if pid not in known]
+        return [pid for pid in self.survivors.select_others(procfs.list_descendants(os.getpid())) if pid not in known]
 
     def list_pids(self) -> list[int]:
         """Return the PIDs of the running ranks and of all processes that ranks have started."""
@@ -358,29 +369,11 @@ def find_sigterm_targets(leader: int) -> list[int]:
     return programs + [pid for pid in shells if _has_trap(pid)]
 
 
-def interrupt_shells(parent: int, processes: Mapping[int, procfs.Stat]) -> None:
-    """Keep the wrapper shells below `parent` from running their next lines, as Ctrl+C in a terminal does.
-
-    A shell is paused while its programs save, and ended once they have exited. Call this until it has ended.
-    """
-    for pid, stat in processes.items():
-        if stat.parent != parent or not stat.is_alive or procfs.read_executable_name(pid) not in SHELLS:
-            continue
-        if _has_trap(pid):
-            continue
-        if any(child.parent == pid and child.is_alive for child in processes.values()):
-            send_signal(pid, signal.SIGSTOP)
-            interrupt_shells(pid, processes)
-        else:
-            send_signal(pid, signal.SIGTERM)
-            send_signal(pid, signal.SIGCONT)
-
-
 def _handles_sigterm(pid: int, processes: Mapping[int, procfs.Stat]) -> bool:
     """Return whether a program handles SIGTERM. A parent at its fork point passes the signal on to its worker."""
     if procfs.read_file(pid, "comm").strip() != fork_points.PROCESS_NAME.encode():
-        return _catches_signal(pid, signal.SIGTERM)
-    return any(_catches_signal(child, signal.SIGTERM) for child, stat in processes.items() if stat.parent == pid)
+        return procfs.catches_signal(pid, signal.SIGTERM)
+    return any(procfs.catches_signal(child, signal.SIGTERM) for child, stat in processes.items() if stat.parent == pid)
 
 
 def _has_trap(shell: int) -> bool:
@@ -388,12 +381,7 @@ def _has_trap(shell: int) -> bool:
 
     With only an EXIT trap, bash catches all fatal signals, including SIGILL.
     """
-    return _catches_signal(shell, signal.SIGTERM) and not _catches_signal(shell, signal.SIGILL)
-
-
-def _catches_signal(pid: int, number: int) -> bool:
-    caught = int(procfs.read_fields(pid, "status").get("SigCgt", "0"), 16)
-    return bool(caught >> (number - 1) & 1)
+    return procfs.catches_signal(shell, signal.SIGTERM) and not procfs.catches_signal(shell, signal.SIGILL)
 
 
 def _reads_pipe(pid: int) -> bool:

@@ -16,7 +16,8 @@ import psutil
 from msgspec.structs import replace
 
 from ciuic import probes
-from ciuic_agent.interpreter import find_trainer_python, is_python
+from ciuic_agent.host import get_host
+from ciuic_agent.interpreter import is_python
 from ciuic_agent.rdma.ports import Gid, Port, list_ports
 from ciuic_agent.rdma.transport import has_detectable_transport
 from ciuic_api.wire.agent_config import AgentConfig
@@ -334,7 +335,7 @@ def read_nccl_settings(environ: Mapping[str, str]) -> dict[str, str]:
 def _find_python(config: AgentConfig, environ: Mapping[str, str]) -> str:
     if config.command and is_python(config.command[0], environ.get("PATH", os.defpath)):
         return config.command[0]
-    return find_trainer_python(config, environ)
+    return get_host(config).find_trainer_python(environ)
 
 
 def _run_probe(python: str, devices: Collection[str], environ: Mapping[str, str]) -> dict[str, int]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ciuic.ipc.attempt_directory import Fact, write_instruction
-from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, STATE_PREFIX, Briefing
+from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, STATE_PREFIX, Briefing, Observations
 from ciuic.protocol.variables import RESUME_ENV, build_resume_variables, needs_declared_save
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
@@ -202,6 +202,7 @@ class Attempt:
         return Briefing(
             config.job_uid,
             automatic_resume=self.preparation.directive.automatic_resume,
+            must_resume=self.preparation.directive.must_resume,
             program_checksum=config.program_checksum,
             marks=self.preparation.marks,
             step=loaded.part.checkpoint.step if loaded else 0,
@@ -438,6 +439,7 @@ class Attempt:
             stage_number = len(earlier) + 1
             stage_offset = min(max(0, offset), 2**62)
         findings = [finding for record in processes.observations for finding in record.findings]
+        latest = next((record for record in reversed(processes.observations) if record.stages), Observations())
         mirrors_results = watcher.tracker.has_written and not watcher.activity.steps  # It may have no state to save.
         return CheckpointUse(
             detected=bool(watcher.activity.directories) or part is not None or mirrors_results,
@@ -450,6 +452,9 @@ class Attempt:
             step_is_known=part is None or part.script_step is not None,
             stage=stage_number,
             stage_offset=stage_offset,
+            adapter=latest.stages[-1].framework if latest.is_resumable else "",
+            has_training_ended=bool(latest.stages) and not latest.stage_is_running,
+            has_ignored_checkpoint=any(record.has_ignored_checkpoint for record in processes.observations),
             unprotected_save=self._unprotected_saves.find_abandoned(
                 processes.observations,
                 watcher.activity.steps,

@@ -37,6 +37,7 @@ import msgspec
 import psutil
 
 from ciuic.ipc.checkpoint_directory import MAX_STAGES, STATE_PREFIX, BatchDigest
+from ciuic_agent.host import get_host
 from ciuic_agent.interpreter import get_ready_marker
 from ciuic_agent.saves.patterns import find_container, find_match, is_within, is_within_any
 from ciuic_agent.saves.rules import UNKNOWN_VOLUME
@@ -111,7 +112,7 @@ class Disk:
         self.workspace = os.path.realpath(config.working_directory) if config.working_directory else ""
         self._mounts = {mount.mountpoint for mount in psutil.disk_partitions(all=True)} if self.workspace else set()
         self._config = config
-        self.is_guest = config.is_guest
+        self.host = get_host(config)
         self.slot = slot
         self._lock = threading.RLock()
         self._errors = OnceLogger(logger)
@@ -156,7 +157,8 @@ class Disk:
         root = self._find_directory(directory)
         if root is None:
             root = directory
-            Path(root).mkdir(parents=True, exist_ok=True)
+            if self.host.creates_directories:
+                Path(root).mkdir(parents=True, exist_ok=True)
             roots[root] = not self.is_discovered(root) or (is_stage and self.is_empty(root, since_ns))
             for oldest in [other for other in roots if other != self.home][:-MAX_STAGES]:
                 del roots[oldest]

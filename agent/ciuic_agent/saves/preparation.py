@@ -241,7 +241,8 @@ class Preparation:
         disk = self.disk
         if self._config.checkpoint_directory:
             disk.open(self._config.checkpoint_directory)
-            Path(disk.root).mkdir(parents=True, exist_ok=True)  # The script may have deleted it.
+            if disk.host.creates_directories:
+                Path(disk.root).mkdir(parents=True, exist_ok=True)  # The script may have deleted it.
         if fetcher is None:
             return None
         plan = self.confine(build_plan(self._config, fetcher, fetcher.read_parts(), self.directive.slot))

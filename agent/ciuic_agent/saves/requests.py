@@ -29,6 +29,7 @@ class SaveRequester:
         self._initial = self._orders = initial
         self._written: Orders | None = None
         self._attempt_dir: Path | None = None
+        self._was_told_to_wait = False
         self._errors = OnceLogger(logger)
         self._savers: list[ProcessRecord] = []
         """The processes of this attempt that have answered as of the last `poll`, including those that have exited."""
@@ -56,6 +57,11 @@ class SaveRequester:
             failure_interval_seconds=directive.failure_interval_seconds,
             cost_seconds=directive.save_cost_seconds,
         )
+        if directive.saves_and_waits:
+            self._orders = replace(self._orders, is_stopping=True, prefers_automatic=False)
+        elif self._was_told_to_wait:
+            self._orders = replace(self._orders, is_released=True)
+        self._was_told_to_wait = directive.saves_and_waits
 
     def request_stop(self) -> None:
         """Ask the ranks to save and then wait for SIGTERM."""

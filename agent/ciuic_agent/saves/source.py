@@ -207,7 +207,11 @@ class ScriptSource(CheckpointSource):
             previous = self._disk.journal.newest
             # A reader that the hook cannot see fails without deferred files, so only a pod's first attempt lacks them.
             preparation.run(may_defer=self.last_started is None)
-            if self._config.is_guest and self.last_started is None and preparation.base in self.staging.parts:
+            if (
+                self._disk.host.frees_held_saves
+                and self.last_started is None
+                and preparation.base in self.staging.parts
+            ):
                 self.staging.hold_again(preparation.base)
             if self.last_started is None or previous != preparation.base:
                 self._replace_writer(preparation)
@@ -260,13 +264,13 @@ class ScriptSource(CheckpointSource):
             self._collector.worker.start()
         return environ
 
-    def handle_rank_failed(self) -> None:
+    def handle_rank_failed(self, has_failed: bool = True) -> None:
         """Note that a rank has died, possibly in the middle of a write, while others may run.
 
-        This is called repeatedly.
+        This is called repeatedly. A local command may replace the worker, which clears the failure.
         """
         if (attempt := self.attempt) is not None:
-            attempt.watcher.has_failed_rank = True
+            attempt.watcher.has_failed_rank = has_failed
 
     def handle_ranks_exited(self, ending: Ending) -> None:
         """Note that nothing more is written in this attempt. This is called repeatedly."""

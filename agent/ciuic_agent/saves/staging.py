@@ -195,7 +195,7 @@ class StagingArea:
 
     def _release_unneeded(self) -> None:
         """Keep the files of the parts that the store lacks, and those of the newest one, to undo a torn overwrite."""
-        keeps_older = not self._has_store and not self._disk.is_guest
+        keeps_older = not self._has_store and self._disk.host.holds_older_saves
         needed = self.parts.keys() if keeps_older else {*self.list_pending(), *sorted(self.parts)[-1:]}
         parts = [self.parts[checkpoint].part for checkpoint in needed]
         if self._next is not None:

@@ -4,7 +4,7 @@ It is constant for the lifetime of the pod. Values that can change, such as the 
 """
 
 import ssl
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -77,6 +77,16 @@ class ArchivedJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     owner: str | None = None
     spec: dict[str, Any] = {}
     """The spec as camelCase JSON, with hashes in place of the values of variables."""
+
+
+class Attachment(msgspec.Struct, frozen=True, kw_only=True):
+    """The surroundings that a local command takes over from its runner. The agent inherits these descriptors."""
+
+    streams: tuple[int, int, int]
+    """The descriptors that become the command's standard input, output and error."""
+    descriptors: tuple[int, ...]
+    """The other descriptors of the caller, which keep their numbers."""
+    process_group: int
 
 
 class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -168,8 +178,9 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     grace_seconds: int = 30
     chaos: bool = False
     """Whether fault injection is allowed in this pod."""
-    is_guest: bool = False
-    """Whether the agent shares a machine with other programs, instead of owning a container."""
+    host: Literal["Pod", "Machine"] = "Pod"
+    attachment: Attachment | None = None
+    """If this is set, the command starts as its user has typed it, and the agent launches no ranks."""
 
     @property
     def capabilities(self) -> Capabilities:

@@ -505,6 +505,12 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """The position of the running training stage, from 1, or 0 if no stage is known."""
     stage_offset: Int64 = 0
     """The job's step at which that stage began. The framework's own step is lower by this number."""
+    adapter: Name = ""
+    """The framework of that stage, if its adapter would pass it a checkpoint after a restart."""
+    has_training_ended: bool = False
+    """Whether an adapter has seen that stage finish."""
+    has_ignored_checkpoint: bool = False
+    """Whether the hook has ended the script because of `Directive.must_resume`."""
     unprotected_save: Sentence = ""
     """The path of a save that the script has left on the pod's own disk, outside all directories that are stored."""
     has_no_outputs: bool = False
@@ -980,6 +986,12 @@ class Directive(Message, frozen=True, kw_only=True):
     operator."""
     prefers_automatic: bool = False
     """Whether that save should be an automatic one, because a peer can take it sooner than the store."""
+    saves_and_waits: bool = False
+    """Whether a local command saves and then waits while this is set, because a signal is about to be passed on."""
+    has_trained: bool = False
+    """Whether a local command has trained before. Its resume arguments then apply even without a known checkpoint."""
+    must_resume: bool = False
+    """Whether the hook ends a script that is about to train without the restored checkpoint."""
     failure_interval_seconds: int = 0
     """The expected time between two failures, from which the ranks choose the interval of their automatic saves."""
     save_cost_seconds: float = 0.0

@@ -1,8 +1,10 @@
-"""Makes a local run behave like a command: its lock, its signals, its output and its exit code."""
+"""Runs a local job in the foreground. The built-in trainer gets a progress bar here, and `command` runs a command."""
 
 import os
+import resource
 import signal
 import time
+from collections.abc import Sequence
 from concurrent.futures import Future, wait
 from pathlib import Path
 
@@ -12,37 +14,52 @@ from rich.text import Text
 
 from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import AGENT_PREFIX, parse_line
-from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.training.spec import EXPORT_DIRECTORY
 from ciuic_cli.common.console import err, out, print_hint, print_line
 from ciuic_cli.views.progress import ProgressReporter
 from ciuic_cli.views.status import render_progress_line
+from ciuic_operator.outputs.alerts.sender import AlertSender
 from deepseekjob.cluster.machine import Machine
-from deepseekjob.errors import ClientError
 
 from .alerts import read_senders
+from .command import ForegroundCommand
 from .manifest import LocalJob
 from .run import Run, open_run
 from .runner import Runner
+from .signals import ECHO_SECONDS, USER_SIGNALS
 
 REFRESH_SECONDS = 0.25
-ECHO_SECONDS = 0.1
-"""A wrapper such as `timeout` can deliver one signal twice within this time."""
-STORE_REASONS = (Reason.WAITING_FOR_STORE, Reason.STORE_REFUSED)
-STORE_REMEDY = "Check the bucket and your AWS credentials, or add --store DIRECTORY to keep the checkpoints on a disk."
 
 
 def run_in_foreground(machine: Machine, job: LocalJob, alerts: Path | None) -> int:
-    """Run a job until it finishes or is stopped, and return the exit code of the command. Raises ClientError."""
+    """Run a job until it finishes or is stopped, and return its exit code or die of its signal. Raises ClientError."""
     senders = read_senders(alerts) if alerts is not None else []
     run = open_run(machine, job)
     if run.job.status.state is State.COMPLETE:
         print_hint(f"Run {run.name} is already complete. To train again, use --name NEW_NAME.")
         _print_results(run)
         return 0
-    _announce(run)
+    if run.job.spec.command:
+        code = ForegroundCommand(run, senders, is_attached=job.is_attached).run()
+    else:
+        code = _run_trainer(run, senders)
+    if code < 0:
+        _die_of_signal(-code)
+        return 128 - code  # PID 1 cannot signal itself.
+    return code
 
+
+def _die_of_signal(number: int) -> None:
+    """A calling shell script stops at Ctrl+C only if its child has died of that signal. An exit code does not do."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # Our core dump would replace that of the command.
+    if number != signal.SIGKILL:
+        signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)
+
+
+def _run_trainer(run: Run, senders: Sequence[AlertSender]) -> int:
+    _announce(run)
     runner = Runner(run, senders)
     signals = _handle_signals(runner)
     result = runner.start()
@@ -61,7 +78,8 @@ def _announce(run: Run) -> None:
     hardware = " on the CPU" if run.job.spec.accelerator == "cpu" else ""
     err.print(Text(f"{verb} run {run.name}{hardware}. Ctrl+C saves and stops it.", "bold"), soft_wrap=True)
     print_hint(f"State and log: {run.directory.path}")
-    print_hint(f"Checkpoints and results: {run.location.uri if run.location else 'where the command writes them'}")
+    if run.location is not None:
+        print_hint(f"Checkpoints and results: {run.location.uri}")
 
 
 def _handle_signals(runner: Runner) -> list[int]:
@@ -77,7 +95,7 @@ def _handle_signals(runner: Runner) -> list[int]:
         if number == signal.SIGHUP:
             _discard_output()
 
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *USER_SIGNALS):
         if signal.getsignal(number) is not signal.SIG_IGN:  # This is how nohup works.
             signal.signal(number, stop)
     return received
@@ -123,22 +141,18 @@ def _show_output(runner: Runner, result: Future[None], run: Run, signals: list[i
 
 def _report_end(runner: Runner, run: Run, signals: list[int]) -> int:
     job = run.summarize(runner.job.status)
-    if (obstacle := runner.obstacle) is not None:
-        remedy = STORE_REMEDY if obstacle.reason in STORE_REASONS else obstacle.remedy
-        raise ClientError(f"{obstacle.cause} {remedy or ''}")
+    runner.raise_obstacle()
     if job.state == State.COMPLETE:
         restarts = f" after {format_count(job.restarts.total, 'restart')}" if job.restarts.total else ""
         print_hint(f"Run {job.name} completed{restarts}.", style="green")
         _print_results(run)
         return 0
     next_time = "It has no checkpoint, so the same command starts it again."
-    if job.last_committed or job.last_checkpoint:
-        next_time = "The same command continues it from its newest checkpoint."
-    elif run.job.spec.command and not (run.job.spec.checkpoint and run.job.spec.checkpoint.directory):
-        next_time = "No checkpoint is known. If your own loop saves one, name its place with --checkpoint-directory."
+    if job.last_committed is not None:
+        next_time = f"Step {job.last_committed.step} is saved. To continue, repeat the command."
     if job.state != State.FAILED:
         print_hint(f"Run {job.name} was stopped. {next_time}", style="magenta")
-        return 128 + (signals[0] if signals else signal.SIGTERM)
+        return -signals[0] if signals else 128 + signal.SIGTERM
     print_hint(f"Run {job.name} failed. {job.problem.cause if job.problem else job.message}", style="bold red")
     if job.problem is not None and job.problem.remedy:
         print_hint(job.problem.remedy)

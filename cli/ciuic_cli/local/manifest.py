@@ -5,15 +5,14 @@ Each setting is applied, listed as not applied because it only concerns pods, or
 
 import glob
 import os
-import re
 import secrets
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ciuic.ipc.launchers import CHOOSES_SIZE
+from ciuic.system.procfs import undo_locale_coercion
 from ciuic_agent.health.gpu_selection import list_visible_gpus
 from ciuic_api import names
-from ciuic_api.launchers import expand_command, find_launcher
+from ciuic_api.launchers import LaunchMode, expand_command
 from ciuic_api.plurals import format_count
 from ciuic_api.schema import without_nulls
 from ciuic_api.spec.checkpoint import PVC_SCHEME
@@ -65,6 +64,8 @@ class LocalJob:
     body: Json
     environ: dict[str, str]
     """The environment of the ranks. It is never written to a file."""
+    is_attached: bool
+    """Whether the command runs as it was typed. A job file or --gpus asks for ranks instead."""
     is_named: bool
     """Whether an option or a job file has named the run."""
     is_resume_forced: bool
@@ -87,8 +88,10 @@ def build_local_job(task: Task, root: Path) -> LocalJob:
     _refuse_fields(spec)
     environ = _build_environ(spec, task)
     _choose_hardware(spec, task, environ)
-    if task.file is None and not task.gpus:
-        _leave_size_to_command(spec, environ)
+    is_attached = task.file is None and task.gpus is None and task.accelerator is None
+    if is_attached:
+        spec["launchMode"] = str(LaunchMode.PER_NODE)
+        del spec["ranksPerNode"]  # The command starts as many workers as it likes.
     if removed := [field for field in POD_FIELDS if _remove_field(spec, field)]:
         report_hint(f"Not applied, because they only concern pods: {', '.join(removed)}.")
     _resolve_paths(spec, find_base_directory(task))
@@ -100,7 +103,7 @@ def build_local_job(task: Task, root: Path) -> LocalJob:
     _choose_store(spec, job["metadata"]["name"], store_directory, root)  # The rules would refuse a directory.
     suggest_checkpoint_pattern(spec)
     is_named = bool(task.name or task.resume or task.file)
-    return LocalJob(job, environ, is_named=is_named, is_resume_forced=task.resume is not None)
+    return LocalJob(job, environ, is_attached, is_named=is_named, is_resume_forced=task.resume is not None)
 
 
 def _refuse_options(task: Task) -> None:
@@ -172,7 +175,7 @@ def _refuse_fields(spec: Json) -> None:
 
 def _build_environ(spec: Json, task: Task) -> dict[str, str]:
     """Return the environment of this shell with the job's variables, and collect those in `spec.env`."""
-    environ = dict(os.environ)
+    environ = undo_locale_coercion(os.environ)
     for name, value in task.secrets.items():
         environ[name] = environ[f"{REDACT_ENV_PREFIX}{name}"] = value
     entries = (*find_trainer_container(spec.get("podTemplate", {})).get("env", ()), *spec.get("env", ()))
@@ -200,17 +203,6 @@ def _choose_hardware(spec: Json, task: Task, environ: dict[str, str]) -> None:
             f"the job needs {format_count(ranks, 'NVIDIA GPU')}, but {gpus} can be used here; check nvidia-smi and"
             f" CUDA_VISIBLE_DEVICES, or add --gpus {gpus}{'' if gpus else ' to train on the CPU'}"
         )
-
-
-def _leave_size_to_command(spec: Json, environ: dict[str, str]) -> None:
-    """Let the command start as many workers as it would alone. Restarts are faster if that number is known."""
-    environ[CHOOSES_SIZE] = "1"
-    del spec["ranksPerNode"]
-    option = re.search(
-        r" --(?:nproc[-_]per[-_]node|num[-_]processes|num_gpus)[= ]([1-9]\d*) ", " ".join(spec["command"])
-    )
-    if option and find_launcher(spec["command"]):
-        spec["ranksPerNode"] = int(option[1])
 
 
 def _remove_field(spec: Json, field: str) -> bool:

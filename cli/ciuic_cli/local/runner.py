@@ -9,10 +9,12 @@ The runner has its own thread, because a terminal can block its writer for any l
 
 import asyncio
 import hmac
+import math
 import queue
 import secrets
 import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -21,19 +23,21 @@ from typing import IO
 
 import msgspec
 
+from ciuic_agent.command_state import CommandState, read_state
 from ciuic_agent.guest import GuestAgent
 from ciuic_api import names
+from ciuic_api.reasons import Reason
 from ciuic_api.runtime.tasks import race, wait_for_event
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.status.problems import Problem
 from ciuic_api.wire import messages
-from ciuic_api.wire.agent_config import StoreConfig
+from ciuic_api.wire.agent_config import Attachment, StoreConfig
 from ciuic_operator import planner
 from ciuic_operator.diagnosis.faults import find_faults
 from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
 from ciuic_operator.model.status import is_blocked
-from ciuic_operator.model.world import Node, Pod, World
+from ciuic_operator.model.world import Agent, LocalCommand, Node, Pod, World
 from ciuic_operator.outputs.alerts.dispatcher import AlertDispatcher
 from ciuic_operator.outputs.alerts.sender import AlertSender
 from ciuic_operator.outputs.records.recorder import Recorder
@@ -46,6 +50,7 @@ from ciuic_operator.runtime.errors import NotFound
 from ciuic_operator.runtime.tenant_limits import TenantLimits
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.machine import NODE, RunDirectory
+from deepseekjob.errors import ClientError
 from deepseekjob.notices import report_warning
 
 from .release import release_run
@@ -53,6 +58,10 @@ from .run import Run
 
 PASS_SECONDS = 1.0
 FLUSH_SECONDS = 5.0
+FROZEN_SECONDS = 10.0
+"""A longer time between two passes means that the run or its machine was suspended."""
+STORE_REASONS = (Reason.WAITING_FOR_STORE, Reason.STORE_REFUSED)
+STORE_REMEDY = "Check the bucket and your AWS credentials, or add --store DIRECTORY to keep the checkpoints on a disk."
 MAX_LOG_BYTES = 64 * 1024**2
 """The log is rotated at this size, and one older file is kept."""
 MAX_QUEUED_LINES = 100_000
@@ -60,10 +69,23 @@ IDLE_STATES = (*TERMINAL, State.SUSPENDED)
 SUSPENSION = {"spec": {"runPolicy": {"suspend": True}}}
 
 
+def limit_stalls(agent: Agent, seconds: float) -> Agent:
+    """Return an agent whose ranks have been inactive for at most this long."""
+    ranks = tuple(
+        msgspec.structs.replace(
+            rank,
+            stalled_seconds=min(rank.stalled_seconds, seconds),
+            no_output_seconds=min(rank.no_output_seconds, seconds),
+        )
+        for rank in agent.report.ranks
+    )
+    return replace(agent, report=msgspec.structs.replace(agent.report, ranks=ranks))
+
+
 class Runner:
     """Runs one job until it has finished or stopped."""
 
-    def __init__(self, run: Run, senders: Sequence[AlertSender] = ()) -> None:
+    def __init__(self, run: Run, senders: Sequence[AlertSender] = (), attachment: Attachment | None = None) -> None:
         self.job = run.job
         self.lines = queue.Queue[str](MAX_QUEUED_LINES)
         """The agent's new log lines. Those that do not fit are only in the log."""
@@ -72,6 +94,17 @@ class Runner:
         """The exit code of the program, if its failure has ended the job."""
         self.obstacle: Problem | None = None
         """The reason why the job cannot start. In a cluster, it would wait until a person removes it."""
+        self.planning = threading.Lock()
+        """Another thread holds this to keep the runner from deciding anything."""
+        self.trained_attempt: int | None = None
+        self.checkpoint_use = messages.CheckpointUse()
+        """The last report about a command's saves."""
+        self.has_requested_save = False
+        self._saves_and_waits = False
+        self._interrupted_until = self._paused_at = -math.inf
+        self._observed_at = time.monotonic()
+        self._attachment = attachment
+        self._last_command_state = CommandState()
         self._run = run
         self._cluster_uid = run.machine.read_cluster_uid()
         self._requests: Json = {}
@@ -114,6 +147,48 @@ class Runner:
         self._stop_requests = max(self._stop_requests, 2 if at_once else 1)
         self._loop.call_soon_threadsafe(self._woken.set)
 
+    def raise_obstacle(self) -> None:
+        """Raise ClientError if the job could not start."""
+        if self.obstacle is not None:
+            remedy = STORE_REMEDY if self.obstacle.reason in STORE_REASONS else self.obstacle.remedy
+            raise ClientError(f"{self.obstacle.cause} {remedy or ''}")
+
+    # ---- What the main thread asks and tells about a command
+
+    def read_command_state(self) -> CommandState:
+        """Return the state of the latest start, also after its agent has exited."""
+        agent = self.agent
+        if agent is not None and (state := read_state(agent.scratch_dir)).attempt_dir:
+            self._last_command_state = state
+            return state
+        return replace(self._last_command_state, pids=())
+
+    def wait_for_start(self, timeout_seconds: float) -> None:
+        """Wait until `read_command_state` describes the attempt that the agent has been told to start, if any."""
+        status = self.job.status
+        deadline = time.monotonic() + timeout_seconds
+        while status.ranks_started and time.monotonic() < deadline:
+            if self.read_command_state().attempt == status.attempt:
+                return
+            time.sleep(0.01)
+
+    def note_interruption(self, seconds: float) -> None:
+        """Treat the command's end as a stop, if it comes within this time."""
+        self._interrupted_until = max(self._interrupted_until, time.monotonic() + seconds)
+
+    def note_pause(self) -> None:
+        """Record that a person is keeping the command from training, so that no stall has lasted until now."""
+        self._paused_at = time.monotonic()
+
+    def request_save(self, is_wanted: bool) -> None:
+        """Ask the training to save and then wait, or let it go on."""
+        if is_wanted != self._saves_and_waits:
+            self._saves_and_waits = is_wanted
+            self.has_requested_save = True
+            self._loop.call_soon_threadsafe(self._woken.set)
+
+    # ---- The passes
+
     async def _serve(self) -> None:
         port = await self._server.start(0, None, "127.0.0.1")
         self._platform = Platform(server_url=f"ws://127.0.0.1:{port}{messages.PATH}", cluster=self._cluster_uid)
@@ -131,7 +206,8 @@ class Runner:
         while self._stop_requests < 2:
             self._woken.clear()
             await self._watch_agent()
-            world = self._observe()
+            with self.planning:
+                world = self._record_training(self._observe())
             plan = planner.plan(world)
             if not await self._persist(plan):
                 await wait_for_event(self._woken, PASS_SECONDS)
@@ -151,13 +227,16 @@ class Runner:
             await wait_for_event(self._woken, min(plan.recheck_after, PASS_SECONDS))
 
     def _observe(self) -> World:
+        agents = self._observe_agents()
+        command = None
+        if self.job.spec.command:
+            command = self._observe_command(agents)
         requests = self._run.directory.read("requests")
         if self._stop_requests or self._was_killed:
             requests = merge_template(requests, SUSPENSION)
         if requests != self._requests:
             self._requests = requests
             self.job = replace(self._run.apply_requests(requests), status=self.job.status)
-        agents = self._server.agents(self.job.uid)
         return World(
             now=self._now(),
             job=self.job,
@@ -170,7 +249,38 @@ class Runner:
             secret=self._secret,
             path_secret=self._run.path_secret,
             is_attended=True,
+            local_command=command,
         )
+
+    def _observe_agents(self) -> dict[str, Agent]:
+        now = time.monotonic()
+        if now - self._observed_at > FROZEN_SECONDS:
+            self.note_pause()
+        self._observed_at = now
+        agents = self._server.agents(self.job.uid)
+        return {uid: limit_stalls(agent, time.monotonic() - self._paused_at) for uid, agent in agents.items()}
+
+    def _observe_command(self, agents: Mapping[str, Agent]) -> LocalCommand:
+        is_interrupted = time.monotonic() < self._interrupted_until
+        is_running = any(agent.report.state is messages.AgentState.RUNNING for agent in agents.values())
+        state = self.read_command_state()
+        if is_interrupted and not state.pids and (not is_running or self.agent is None):
+            self._stop_requests = max(self._stop_requests, 1)
+        return LocalCommand(
+            trained_attempt=self.trained_attempt, exit_code=state.exit_code, is_interrupted=is_interrupted
+        )
+
+    def _record_training(self, world: World) -> World:
+        """Remember what a command has done, because the reports end with their attempt."""
+        if world.local_command is None or not world.checkpoint_uses:
+            return world
+        attempt = self.job.status.attempt
+        use = self.checkpoint_use = world.checkpoint_uses[0]
+        is_new = any(save.attempt == attempt for save in world.attempt_reports[0].local_checkpoints)
+        has_saved = is_new and use.newest is not None and not use.newest.is_mirrored
+        if world.has_attempt_stepped or has_saved:
+            self.trained_attempt = attempt
+        return replace(world, local_command=replace(world.local_command, trained_attempt=self.trained_attempt))
 
     def _is_owner_running(self, report: messages.Report) -> bool:
         """Return whether another local run is writing to this job's run in the store."""
@@ -202,7 +312,10 @@ class Runner:
             code = next((fault.exit_code for fault in find_faults(world) if fault.exit_code), 1)
             self.exit_code = code if code > 0 else 128 - code
         # The progress bar needs every report.
-        directives = {uid: msgspec.structs.replace(each, idle_limit_seconds=0) for uid, each in plan.directives.items()}
+        directives = {
+            uid: msgspec.structs.replace(each, idle_limit_seconds=0, saves_and_waits=self._saves_and_waits)
+            for uid, each in plan.directives.items()
+        }
         self._server.publish(self.job.uid, directives)
         self._alerts.observe(self.job)
         self._recorder.observe(world, plan.status)
@@ -220,7 +333,7 @@ class Runner:
         config = build_agent_config(self.job, incarnation, self._platform, no_pod, no_pod)
         config = msgspec.structs.replace(config, excluded_paths=(*config.excluded_paths, self._run.machine.root.name))
         self._store = config.store
-        config = self._run.add_identity(config)
+        config = msgspec.structs.replace(self._run.add_identity(config), attachment=self._attachment)
         self._token = secrets.token_urlsafe()
         self.agent = GuestAgent(self._run.directory.path, config, self._run.environ, self._token, self._run.lock_fd)
         self._log_writer = threading.Thread(target=self._write_log, args=(self.agent.output,), daemon=True)

@@ -350,6 +350,18 @@ class Agent:
 
 
 @dataclass(frozen=True, kw_only=True)
+class LocalCommand:
+    """The facts about a local run's command that hold for one call of `run`."""
+
+    trained_attempt: int | None = None
+    """The latest attempt that has completed a step or a save."""
+    exit_code: int | None = None
+    """The command's own code, once it has ended. That of a shell script can differ from those of its workers."""
+    is_interrupted: bool = False
+    """Whether it was sent a signal or has lost its output, so that its end is neither a fault nor a success."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Node:
     name: str
     ready: bool
@@ -482,6 +494,8 @@ class World:
     """Whether the job's namespace is over its limits. The operator may then read its reports late."""
     is_attended: bool = False
     """Whether a person has started the job as a command, and can repeat that command after an early failure."""
+    local_command: LocalCommand | None = None
+    """This is set if that person has given a command of their own, which is restarted only to continue."""
 
     @cached_property
     def active_pods(self) -> tuple[Pod, ...]:

@@ -28,6 +28,7 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -244,7 +245,15 @@ class CheckpointEvents:
 
         stages = (*self._observations.stages, new.stage)[-records.MAX_STAGES :]
         marks = self._add_marks(*new.marks)
-        self._update(stages=stages, stage_is_running=True, reports_saves=reports_saves, save=None, marks=marks)
+        is_resumable = reports_saves and self.resume_obstacle is None
+        self._update(
+            stages=stages,
+            stage_is_running=True,
+            is_resumable=is_resumable,
+            reports_saves=reports_saves,
+            save=None,
+            marks=marks,
+        )
         self._has_unsecured_save = False
         self._wait_for_agent(STAGE_TIMEOUT_SECONDS)
 
@@ -372,7 +381,7 @@ class CheckpointEvents:
             return True
         if self._stage.framework != framework:
             return False
-        self._update(reports_saves=False, open_saves=(), is_saving_state=False)
+        self._update(is_resumable=False, reports_saves=False, open_saves=(), is_saving_state=False)
         Fact.REPORTING_STAGE.clear(get_attempt_dir())
         return True
 
@@ -415,9 +424,32 @@ class CheckpointEvents:
             self._batch_follows_resume = has_resumed
         if self._stage is not None and self._refusal is not None and not has_resumed:
             self._add_finding(Finding(*self._refusal, affects_resume=True))
+            if self.resume_obstacle is None:  # A search or a sweep is meant to begin new trainings.
+                self._refuse_to_start_over()
         first_steps = self._observations.first_steps
         if self.stage_identity not in first_steps and len(first_steps) < MAX_ENTRIES:
             self._update(first_steps={**first_steps, self.stage_identity: job_step})
+
+    @guarded
+    def rule_out_resume(self) -> None:
+        """Report that no save of the running stage will have the state that a resume needs."""
+        self._update(is_resumable=False)
+
+    def check_restored_step(self, completed: int) -> None:
+        """Act on the step from which a plain loop says that it continues."""
+        if not completed and not self.has_stage and not self._has_stepped:
+            self._refuse_to_start_over()
+
+    def _refuse_to_start_over(self) -> None:
+        """End a process that was started to continue from a checkpoint, before it can save over that checkpoint."""
+        if not self._briefing.must_resume or not self._briefing.step:
+            return
+        self._update(has_ignored_checkpoint=True)
+        self._wait_for_report()
+        log(f"ending the script before it trains, because it has not loaded checkpoint {self._briefing.step}")
+        with suppress(Exception):
+            sys.stdout.flush()
+        os._exit(1)  # The script could catch an exception, and save.
 
     # --- The training state ---
 
@@ -444,6 +476,10 @@ class CheckpointEvents:
         comparison = self.state.begin_update(optimizer, model)
         if comparison is None:
             return ""
+        # Other ranks may get their state from the first one. An equal state shows a load that the hook has missed.
+        is_first_plain_rank = not self.has_stage and _read_rank()[0] == 0
+        if is_first_plain_rank and not self.has_loaded and self.state.has_only_other_weights:
+            self._refuse_to_start_over()
         is_fatal = comparison.has_wrong_weights and self._is_loading and not self._is_own_resume
         self._update(comparison=replace(comparison, is_fatal=is_fatal))
         if not is_fatal:

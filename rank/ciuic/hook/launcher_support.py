@@ -51,7 +51,11 @@ def count_job_ranks(directory: Path, topology: Topology) -> int:
 
 def is_per_node() -> bool:
     """Return whether this process belongs to a command that runs once per pod."""
-    return launchers.OUTPUT_INODE in os.environ
+    return launchers.OUTPUT_INODE in os.environ or is_attached()
+
+
+def is_attached() -> bool:
+    return launchers.ATTACHED in os.environ
 
 
 def is_warming_up() -> bool:
@@ -78,6 +82,8 @@ def place_worker() -> None:
 
 def remove_node_position() -> None:
     """Hide the RANK and WORLD_SIZE that count pods from a program that starts workers, and from those workers."""
+    if is_attached():
+        return
     for name in ("RANK", "WORLD_SIZE"):
         os.environ.pop(name, None)
 
@@ -94,6 +100,8 @@ def _record_world_size(directory: Path, topology: Topology, world_size: int) -> 
 
 def _may_be_smoke_test(directory: Path) -> bool:
     """Return whether the command may still start the job's workers after this program."""
+    if is_attached():
+        return False  # The job has no size of its own, so the first training decides.
     if not is_per_node() or Fact.LAUNCHER.read(directory):
         return bool(Fact.SEVERAL_LAUNCHERS.read(directory))
     return bool(shell_scripts.count_launchers() or (Fact.KEEPS_MODE.read(directory) and shell_scripts.has_shell()))
@@ -149,7 +157,28 @@ def install(directory: Path) -> None:
     topology = read_topology()
     if topology is None:
         return
+    if not is_attached():
+        _fit_launchers(directory, topology)
 
+    def start_torchrun(config: Any, *_args: Any, **_kwargs: Any) -> None:
+        if not is_attached():
+            wrap(sys, "excepthook", print_torchrun_exception)
+            configure_torchrun(topology, config)
+        # With the wrong number of nodes, the rendezvous may never complete, so no worker could report this.
+        if config.min_nodes > topology.nodes:
+            Fact.NEEDS_PODS.record(directory)
+        nodes = config.min_nodes if topology.nodes == 1 else config.max_nodes
+        _record_world_size(directory, topology, nodes * config.nproc_per_node)
+        if is_warming_up():
+            _make_standalone(config)
+
+    after_import("torch.distributed.launcher.api", lambda module: before_call(module, "launch_agent", start_torchrun))
+    if is_per_node() and "LOCAL_RANK" not in os.environ:
+        after_import("subprocess", lambda module: wrap(module.Popen, "poll", partial(_poll_child, directory)))
+        atexit.register(_record_spawn_failure, directory)
+
+
+def _fit_launchers(directory: Path, topology: Topology) -> None:
     def validate_accelerate(original: Callable[..., Any], options: Any) -> Any:
         guarded(set_accelerate_topology)(topology, options)
         result = original(options)  # This reads the config file.
@@ -161,17 +190,6 @@ def install(directory: Path) -> None:
         guarded(configure_deepspeed)(topology, directory, options)
         return options
 
-    def start_torchrun(config: Any, *_args: Any, **_kwargs: Any) -> None:
-        wrap(sys, "excepthook", print_torchrun_exception)
-        configure_torchrun(topology, config)
-        # With the wrong number of nodes, the rendezvous may never complete, so no worker could report this.
-        if config.min_nodes > topology.nodes:
-            Fact.NEEDS_PODS.record(directory)
-        nodes = config.min_nodes if topology.nodes == 1 else config.max_nodes
-        _record_world_size(directory, topology, nodes * config.nproc_per_node)
-        if is_warming_up():
-            _make_standalone(config)
-
     def wait_for_other_launchers(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if Fact.STARTS_ALONE.read(directory):
             return None
@@ -181,15 +199,11 @@ def install(directory: Path) -> None:
         "torch.distributed.elastic.agent.server.api",
         lambda module: wrap(module.SimpleElasticAgent, "_exit_barrier", wait_for_other_launchers),
     )
-    after_import("torch.distributed.launcher.api", lambda module: before_call(module, "launch_agent", start_torchrun))
     after_import(
         "accelerate.commands.launch", lambda module: wrap(module, "_validate_launch_command", validate_accelerate)
     )
     after_import("deepspeed.launcher.runner", lambda module: wrap(module, "parse_args", parse_deepspeed))
     after_import("trl.cli.commands.training", lambda _: wrap(sys.modules.get("subprocess"), "run", run_trl_script))
-    if is_per_node() and "LOCAL_RANK" not in os.environ:
-        after_import("subprocess", lambda module: wrap(module.Popen, "poll", partial(_poll_child, directory)))
-        atexit.register(_record_spawn_failure, directory)
 
 
 def configure_torchrun(topology: Topology, config: Any) -> None:
@@ -235,8 +249,6 @@ def set_accelerate_topology(topology: Topology, options: Any) -> None:
         "main_process_ip": topology.master_addr,
         "main_process_port": topology.master_port,
     }
-    if launchers.CHOOSES_SIZE in os.environ:
-        del defaults["num_processes"]
     for name, value in defaults.items():
         if getattr(options, name) is None:
             setattr(options, name, value)
@@ -247,7 +259,7 @@ def select_accelerate_mode(options: Any) -> None:
     pod."""
     if options.deepspeed_multinode_launcher in (None, "pdsh"):
         options.deepspeed_multinode_launcher = "standard"
-    if launchers.CHOOSES_SIZE in os.environ or any(getattr(options, mode, None) for mode in ACCELERATE_MODES):
+    if any(getattr(options, mode, None) for mode in ACCELERATE_MODES):
         return
     if options.cpu or options.use_cpu or os.environ.get(rank_env.ACCELERATOR) == "cpu":
         os.environ["ACCELERATE_USE_CPU"] = "true"
@@ -257,7 +269,7 @@ def select_accelerate_mode(options: Any) -> None:
 
 def configure_deepspeed(topology: Topology, directory: Path, options: Any) -> None:
     """Give DeepSpeed's launcher the hostfile, node rank and rendezvous address, unless the user has provided them."""
-    chooses_gpus = os.environ.get("CUDA_VISIBLE_DEVICES") or launchers.CHOOSES_SIZE in os.environ
+    chooses_gpus = os.environ.get("CUDA_VISIBLE_DEVICES")
     if topology.nodes == 1 and chooses_gpus and options.hostfile == DEEPSPEED_HOSTFILE:
         options.node_rank = 0
         if options.master_port == DEEPSPEED_PORT:  # Another run on this machine may have the default port.

@@ -75,7 +75,7 @@ def _register_node(*_args: Any, **kwargs: Any) -> None:
         return
     launcher_support.remove_node_position()
     # `ray.init` alone starts a cluster in one pod, and so does a head that is not in the first pod.
-    is_joinable = _is_ray_program() and bool(kwargs.get("is_head_node")) == (os.environ.get("NODE_RANK") == "0")
+    is_joinable = _is_ray_program() and bool(kwargs.get("is_head_node")) == (os.environ.get("NODE_RANK", "0") == "0")
     if is_member() or is_joinable or os.environ.get("NNODES") == "1":
         ray_cluster.get_directory(get_attempt_dir()).mkdir(exist_ok=True)
         os.environ[ray_cluster.MEMBER_ENV] = ray_cluster.NODE

@@ -34,6 +34,7 @@ from .launcher_support import (
     check_world_size,
     count_job_ranks,
     hold_worker,
+    is_attached,
     is_per_node,
     read_rank_environs,
     read_topology,
@@ -48,6 +49,7 @@ MAX_THREAD_NAMES = 8
 SPAWN_LAUNCHER = "multiprocessing"
 _NEEDS_RANK = re.compile(r"local_rank|GROUP_RANK|TORCHELASTIC_|mpi_discovery", re.IGNORECASE)
 """Matches the traceback of a program that lacks a worker's variables. Without them, some libraries try MPI."""
+_DEBUGGER_WAITS = frozenset({("pdb", "interaction"), ("bdb", "trace_dispatch"), ("pydevd", "do_wait_suspend")})
 
 Position = tuple[int, int]
 """A rank and a world size."""
@@ -100,6 +102,7 @@ class Registration:
         self._monitor: threading.Thread | None = None
         self._monitor_stop = threading.Event()
         self._has_ended = self._has_reported_gpus = False
+        self._is_in_debugger = False
         self._crashed_at: float | None = None
 
     @property
@@ -232,7 +235,7 @@ class Registration:
 
     def _become_worker(self, worker: Worker) -> None:
         """Make the job depend on how this process ends, and replace the pod's RANK and WORLD_SIZE with its own."""
-        if self._position is None and is_per_node():
+        if self._position is None and is_per_node() and not is_attached():
             os.environ.update(
                 RANK=str(worker.rank), LOCAL_RANK=str(worker.local_rank), WORLD_SIZE=str(worker.world_size)
             )
@@ -323,10 +326,18 @@ class Registration:
             if self._worker is not None and self._sampler is not None:
                 self._sampler.sample()
                 self._report_gpus()
+                self._report_debugger()
             # The main thread still counts as alive while it waits for thread pools at shutdown.
             if getattr(threading, "_SHUTTING_DOWN", False) or not threading.main_thread().is_alive():
                 self._record_end()
                 self._exit_if_stuck()
+
+    @guarded
+    def _report_debugger(self) -> None:
+        is_in_debugger = is_attached() and _is_in_debugger()
+        if is_in_debugger != self._is_in_debugger:
+            self._is_in_debugger = is_in_debugger
+            processes.publish(self._directory, is_in_debugger=is_in_debugger)
 
     def _report_gpus(self) -> None:
         if self._evidence == Evidence.TRAINING and not self._has_reported_gpus:
@@ -347,7 +358,7 @@ class Registration:
 
     def _exit_if_stuck(self) -> None:
         """Exit if the main thread of a worker has crashed and something else keeps the process alive."""
-        if self._worker is None or self._crashed_at is None:
+        if self._worker is None or self._crashed_at is None or is_attached():
             return
         if time.monotonic() - self._crashed_at >= EXIT_TIMEOUT_SECONDS:
             main = threading.main_thread()
@@ -358,6 +369,17 @@ class Registration:
                 f" and the process is still waiting for {blockers}\n{exits.format_uncaught_exception().rstrip()}"
             )
             os._exit(1)
+
+
+def _is_in_debugger() -> bool:
+    """Return whether the main thread is inside pdb, a debugger that is built on it, or that of an IDE."""
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if (module, frame.f_code.co_name) in _DEBUGGER_WAITS:
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _list_used_gpus(torch: Any) -> tuple[str, ...]:

@@ -33,6 +33,7 @@ from ciuic.ipc import launchers, processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir
 
 from . import activity, adapters, exits, frameworks, launcher_support, ray_support, registration, trackers
+from .checkpoints import checkpoints
 from .divergence import divergence
 from .forks import fork_point
 from .group_timeouts import TimeoutObserver
@@ -110,6 +111,7 @@ def _watch_progress_api() -> None:
             progress, function, lambda *_args, **_kwargs: registration.get().advance(processes.Evidence.TRAINING)
         )
     wrap(progress, "step", _report_step)
+    before_call(progress, "restored", checkpoints.check_restored_step)
 
 
 def _report_step(original: Callable[..., Any], /, *args: Any, **metrics: Any) -> None:
@@ -137,7 +139,7 @@ def _register_command_line(process: registration.Registration) -> None:
 def _install(directory: Path) -> None:
     """Find out what this process is, register it, and install the parts of the hook that apply to it."""
     mpi_variables = launchers.translate_mpi_variables(os.environ)
-    if "LOCAL_RANK" not in os.environ:
+    if "LOCAL_RANK" not in os.environ and not launcher_support.is_attached():
         os.environ.update(mpi_variables)
     is_in_ray = ray_support.is_member()
     registration.initialize(directory, ray_support.Member if is_in_ray else registration.Registration)

@@ -313,6 +313,8 @@ class StateTracker:
         self._taken: list[OptimizerDigest] = []
         """The digests of the save that has begun last."""
         self._has_updated = False
+        self.has_only_other_weights = False
+        """Whether the weights at the first update fit none of the restored digests."""
         self.may_mismatch = False
         """Whether the checkpoint was loaded with the world size of its save. Otherwise only a match means anything."""
 
@@ -437,6 +439,8 @@ class StateTracker:
             return self._conclude() if self._saved else None
         results = [(*compare(saved, current, has_stage=self._has_stage), saved) for saved in candidates]
         comparison, wrong, saved = min(results, key=lambda result: result[0].verdict)
+        is_first = self._optimizer_count == 1
+        self.has_only_other_weights = is_first and all(result[0].has_wrong_weights for result in results)
         if comparison.verdict is not StateVerdict.MATCH and not self.may_mismatch:
             return self._conclude()
         self._saved.remove(saved)

@@ -161,6 +161,10 @@ class Observations:
     stages: tuple[TrainingStage, ...] = ()
     """The stages that the process has begun, oldest first."""
     stage_is_running: bool = False
+    is_resumable: bool = False
+    """Whether the latest stage would be given its checkpoint after a restart."""
+    has_ignored_checkpoint: bool = False
+    """Whether the process has been ended because of `Briefing.must_resume`."""
     reports_saves: bool = False
     """Whether an adapter reports each save of the running stage, so that no other change of files is a save."""
     directories: tuple[str, ...] = ()
@@ -204,6 +208,8 @@ class Briefing:
     """The directory with the restored checkpoint if that is an automatic save. It is outside the script's
     directories."""
     automatic_resume: AutomaticResume = AutomaticResume.ENABLED
+    must_resume: bool = False
+    """See `Directive.must_resume`."""
     program_checksum: int = 0
     """See `AgentConfig.program_checksum`."""
     marks: tuple[str, ...] = ()

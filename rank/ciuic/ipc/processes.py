@@ -152,6 +152,7 @@ class ProcessRecord:
     saver: SaverState = field(default_factory=SaverState)
     divergence: Divergence | None = None
     request: Request = field(default_factory=Request)
+    is_in_debugger: bool = False
     has_ended: bool = False
     """Whether the main thread has ended by itself. Other threads may keep the process alive."""
     error: FatalError = field(default_factory=FatalError)

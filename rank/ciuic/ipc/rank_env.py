@@ -50,8 +50,8 @@ class RankEnv:
     """The ephemeral-storage limit that applies to `snapshot_disk_dir`, or 0 if there is none."""
     snapshot_disk_dir: Path | None = None
     """The directory for the built-in trainer's snapshots if memory is short, or None if the pod has no disk volume."""
-    is_guest: bool = False
-    """Whether the rank belongs to a local run, which has no pod."""
+    disk_margin_fraction: float = 0.2
+    """The share of that disk that must stay free."""
     training_file: Path | None = None
     """The JSON file with `spec.training`, including defaults, or None for a custom script."""
     restore: CheckpointId | None = None

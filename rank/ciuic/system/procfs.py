@@ -9,6 +9,8 @@ long as the process is blocked in the kernel, so the agent does that only in wor
 from __future__ import annotations
 
 import os
+import signal
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -100,6 +102,32 @@ def is_running(pid: int) -> bool:
     """Return whether a process exists and its main thread has not exited."""
     stat = read_stat(pid)
     return stat is not None and stat.state not in ("Z", "X")
+
+
+def catches_signal(pid: int, number: int) -> bool:
+    return _has_signal(pid, "SigCgt", number)
+
+
+def survives_signal(pid: int, number: int) -> bool:
+    """Return whether a process ignores a signal or has a handler for it.
+
+    With only an EXIT trap, bash catches all fatal signals, including SIGILL, and then dies of them.
+    """
+    has_only_exit_trap = read_executable_name(pid) == "bash" and catches_signal(pid, signal.SIGILL)
+    return _has_signal(pid, "SigIgn", number) or (catches_signal(pid, number) and not has_only_exit_trap)
+
+
+def _has_signal(pid: int, mask: str, number: int) -> bool:
+    return bool(int(read_fields(pid, "status").get(mask, "0"), 16) >> (number - 1) & 1)
+
+
+def undo_locale_coercion(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return an environment with the LC_CTYPE that this process was given. Python sets it in the C locale (PEP 538)."""
+    result = {name: value for name, value in environ.items() if name != "LC_CTYPE"}
+    for entry in read_file(os.getpid(), "environ").split(b"\0"):
+        if entry.startswith(b"LC_CTYPE="):
+            result["LC_CTYPE"] = os.fsdecode(entry.partition(b"=")[2])
+    return result
 
 
 def list_ancestors(pid: int) -> list[int]:

@@ -6,13 +6,10 @@ from pathlib import Path
 
 from ciuic_api.training.snapshot_layout import SHARD_OVERHEAD_BYTES
 
-NODE_DISK_MARGIN_FRACTION = 0.2
-"""Snapshots and automatic saves leave this share of a node's disk free. The kubelet evicts pods below 15%."""
-GUEST_DISK_MARGIN_FRACTION = 0.1
-"""The share in a local run, which no kubelet evicts."""
 
-
-def measure_disk_room(directory: Path | None, limit_bytes: int, reserved_bytes: int = 0, *, is_guest: bool) -> int:
+def measure_disk_room(
+    directory: Path | None, limit_bytes: int, reserved_bytes: int = 0, *, margin_fraction: float
+) -> int:
     """Return the bytes that the pod's snapshots can use, including those that they use already.
 
     `limit_bytes` is 0 if only the disk limits them. `reserved_bytes` are for files that the job may still write.
@@ -20,7 +17,6 @@ def measure_disk_room(directory: Path | None, limit_bytes: int, reserved_bytes: 
     if directory is None:
         return 0
     usage = shutil.disk_usage(directory.parent)
-    margin_fraction = GUEST_DISK_MARGIN_FRACTION if is_guest else NODE_DISK_MARGIN_FRACTION
     room_bytes = max(0, usage.free - int(margin_fraction * usage.total) - reserved_bytes)
     for path in directory.glob("*"):
         with suppress(FileNotFoundError):

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
-from ciuic_agent.automatic_saves import space
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
+from ciuic_agent.host import POD
 from ciuic_agent.peers import heartbeat, parts, transfer
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.preparation import Preparation
@@ -138,7 +138,7 @@ def job(nodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
     count(transfer, "connect", "connections")
     count(transfer, "request", "requests")
     count(transfer, "request", "fetched", lambda _, response: response.length)
-    monkeypatch.setattr(space, "NODE_DISK_MARGIN_FRACTION", 0.0)
+    monkeypatch.setattr(POD, "disk_margin_fraction", 0.0)
 
     identity = heartbeat.create_identity()
     loop = asyncio.new_event_loop()

@@ -10,6 +10,7 @@ from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.automatic_saves import space
 from ciuic_agent.automatic_saves.storage import RESTORED_DIR, AutomaticSaveStorage, record_ordered_restart
+from ciuic_agent.host import POD
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Finding, RetentionPolicy
 from ciuic_store.manifest import DamagedCheckpointError
@@ -33,7 +34,7 @@ class Pod:
         monkeypatch.setattr(cgroup_memory, "read_memory_stats", self._read_stats)
         monkeypatch.setattr(space, "SAMPLE_SECONDS", -1)
         monkeypatch.setattr(space, "DISK_SCAN_SECONDS", -1)
-        monkeypatch.setattr(space, "NODE_DISK_MARGIN_FRACTION", 0.0)
+        monkeypatch.setattr(POD, "disk_margin_fraction", 0.0)
         self.config = agent_config(
             memory_peers=1, disk_limit_bytes=LIMIT, volume_limits={str(directory / "output"): LIMIT}
         )

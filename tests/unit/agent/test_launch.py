@@ -268,16 +268,17 @@ def test_cleanup_of_the_cache_disk_follows_no_link(tmp_path: Path, planted: str)
 
 
 @pytest.mark.parametrize(
-    ("is_guest", "free_percent", "fits"), [(False, 25, True), (False, 15, False), (True, 15, True), (True, 5, False)]
+    ("host", "free_percent", "fits"),
+    [("Pod", 25, True), ("Pod", 15, False), ("Machine", 15, True), ("Machine", 5, False)],
 )
 def test_only_a_pod_keeps_the_margin_for_evictions(
-    tmp_path: Path, disk_usage: SimpleNamespace, is_guest: bool, free_percent: int, fits: bool
+    tmp_path: Path, disk_usage: SimpleNamespace, host: str, free_percent: int, fits: bool
 ) -> None:
     disk_usage.free = disk_usage.total * free_percent // 100
-    launcher = create_trainer_launcher(tmp_path, memory_tier_bytes=1, is_guest=is_guest)
+    launcher = create_trainer_launcher(tmp_path, memory_tier_bytes=1, host=host)
     tier = launcher.get_tiers(0)[0]
     with suppress(MemoryTierFull):
         download(tier)
     assert tier.is_on_disk() is fits
     starts = launcher.prepare_ranks(Directive(attempt=1, run=True, slot=1, nodes=2, rendezvous="127.0.0.1:1"))
-    assert RankEnv.from_environ(starts[0].environ).is_guest is is_guest
+    assert RankEnv.from_environ(starts[0].environ).disk_margin_fraction == {"Pod": 0.2, "Machine": 0.1}[host]

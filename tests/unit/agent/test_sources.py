@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from ciuic_agent.automatic_saves import space
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_agent.checkpoints.source import CheckpointSource, SourceDamagedError, Upload, UploadContext
+from ciuic_agent.host import POD
 from ciuic_agent.peers.parts import PartReader
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_store.backends.base import StoreUnreachableError
@@ -70,7 +70,7 @@ class Pod:
 
 @pytest.fixture(params=["buffers", "files"])
 def pod(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pod:
-    monkeypatch.setattr(space, "NODE_DISK_MARGIN_FRACTION", 0.0)
+    monkeypatch.setattr(POD, "disk_margin_fraction", 0.0)
     pod = Pod(tmp_path, request.param)
     pod.source.follow(CONTEXT)
     assert pod.source.list_local() == (SAVE,) and not pod.source.list_pending()

@@ -47,6 +47,7 @@ from ciuic_operator.planner.checkpoints.snapshots import (
 from ciuic_operator.planner.preflight.gate import get_selected_interface
 from ciuic_operator.planner.recovery.divergence import find_step_to_pin
 from ciuic_operator.planner.recovery.load_fallback import order_pins
+from ciuic_operator.planner.recovery.local_restarts import allows_all_restarts
 from ciuic_operator.planner.recovery.repairs import find_containers_to_restart
 from ciuic_operator.planner.recovery.warm_restart import has_run_out_of_memory, is_warm, should_keep_warm
 from ciuic_operator.planner.stop import (
@@ -312,6 +313,8 @@ def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
         # Stored checkpoints are signed with the namespace's key, so this formula must never change.
         path_key = _sign(world.path_secret, f"paths/{job.namespace}")[:32]
         directive = replace(directive, path_key=path_key, directory=job.status.discovered_directory or "")
+    if world.local_command is not None:
+        directive = replace(directive, has_trained=bool(status.has_trained), must_resume=not allows_all_restarts(job))
     if job.makes_automatic_saves or job.capabilities.has_managed_loop:
         directive = replace(directive, failure_interval_seconds=estimate_failure_interval_seconds(world))
 

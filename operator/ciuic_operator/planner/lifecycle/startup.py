@@ -35,6 +35,7 @@ from ciuic_operator.planner.checkpoints.selection import (
 )
 from ciuic_operator.planner.preflight.gate import handle_unhealthy_pods, record_failed_checks, run_preflight
 from ciuic_operator.planner.recovery.load_fallback import select_with_fallback
+from ciuic_operator.planner.recovery.local_restarts import refuse_start_without_checkpoint
 from ciuic_operator.planner.recovery.warm_restart import choose_start
 
 from .directives import get_takeover_uid, lacks_takeover_annotation
@@ -357,6 +358,8 @@ def start_ranks(world: World) -> Plan:
         return fail_job(world, status, selection.reason, Notice(selection.message))
     if selection.verdict == StartDecision.WAIT:
         return make_blocked_plan(world, selection.reason, selection.message)
+    if selection.checkpoint is None and (refusal := refuse_start_without_checkpoint(world)) is not None:
+        return refusal
 
     status = _mark_started(job, status, selection)
     status = update_status(status, last_start_time=timestamp(world.now), next_start_time=None, failed_starts=0)

@@ -66,7 +66,7 @@ def find_rollback_request(world: World) -> Rollback | None:
     observed = observe_divergence(world)
     action = world.job.watchdog_config.on_divergence
     if action is None:
-        must_stop = observed.is_fatal and world.job.restarts_on(Detector.ALL)
+        must_stop = observed.is_fatal and world.job.restarts_on(Detector.ALL) and world.local_command is None
     else:
         must_stop = observed.has_nan_weights and action is not DivergenceAction.WARN
     if must_stop:

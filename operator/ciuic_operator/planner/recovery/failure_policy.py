@@ -11,7 +11,7 @@ Drains, preemptions and users' requests are recorded, but not counted. Every rul
 
 The wording of an error can show whether a node is at fault. It never changes the count, the limit, the wait or the
 checkpoint. `backoff`, `repairs`, `load_fallback` and `warm_restart` carry out the decisions. See
-docs/design/recovery.md for the reasons.
+docs/design/recovery.md for the reasons. The command of a local run must first pass `local_restarts`.
 """
 
 from dataclasses import replace
@@ -42,7 +42,7 @@ from ciuic_operator.planner.checkpoints.saved_progress import list_failures_with
 from ciuic_operator.planner.placement.node_exclusion import RECENT_SECONDS, decide_exclusion, lift_trial_exclusion
 from ciuic_operator.planner.stop import assess_checkpoint
 
-from . import load_fallback, repairs
+from . import load_fallback, local_restarts, repairs
 from .failure_history import count_failure, count_restart, list_counted_failures, record_failure
 
 SPACING_SECONDS = (0, 10, 60, 300, 600, 900)
@@ -91,6 +91,8 @@ class Decision(NamedTuple):
 
 def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
     """End the current attempt because of a fault, and either begin the next one or fail the job."""
+    if (refusal := local_restarts.refuse_restart(world, status, fault)) is not None:
+        return refusal
     fault = _limit_exemptions(world, status, fault)
     status = record_failure(world, status, fault)
     if not fault.counts_toward_limit:
@@ -158,8 +160,7 @@ def _end_early(world: World, status: JobStatus, fault: Fault) -> Plan | None:
             fault, remedy="Correct the job's file and apply it again. If you only change the data, restart the job."
         )
         return fail(fault.reason, "its settings must be corrected")
-    has_own_limit = "max" in world.job.watchdog_config.restarts.model_fields_set
-    if world.is_attended and not status.has_trained and not has_own_limit:
+    if world.is_attended and not status.has_trained and not local_restarts.allows_all_restarts(world.job):
         return fail(fault.reason, "it has never completed a step or a save, and --max-restarts is not set")
     if status.has_trained or fault.is_verified:
         return None

@@ -236,6 +236,9 @@ def _check_pod_launch(world: World, slot: int, launch: Launch) -> Plan | None:
     needs_ranks = (has_wrong_size and not has_own_group) or (launch.needs_rank and not launch.world_size)
     if mode is LaunchMode.PER_NODE and can_switch and needs_ranks and not launch.launcher:
         return _switch_mode(world, LaunchMode.PER_RANK, "The command starts a worker without a launcher")
+    if launch.needs_pods and world.local_command is not None:
+        remedy = "Start it with one node, or run it on Kubernetes."
+        return _fail(world, slot, "The command's launcher waits for other nodes, but a local run has one.", remedy)
     if has_wrong_size and not may_choose_size:
         message = (
             f"The workers have WORLD_SIZE {launch.world_size}, but nodes ({spec.nodes}) x ranksPerNode"

@@ -45,7 +45,9 @@ def check_checkpoint_unused(world: World, status: JobStatus) -> Detection:
         return None
     checkpoint = world.job.spec.checkpoint
     has_ignored_directory = status.state is State.COMPLETE and checkpoint is not None and checkpoint.directory
-    if has_ignored_directory or use.running_seconds >= UNUSED_SECONDS:
+    # A local run says at its first step whether it is protected.
+    is_late = use.running_seconds >= UNUSED_SECONDS and world.local_command is None
+    if has_ignored_directory or is_late:
         return Notice("The script has saved no checkpoint that the job can restore.", remedy=_describe_remedy(world))
     return None if status.state is State.FAILED else KEEP
 

@@ -609,6 +609,7 @@ def _warn_about_settings(arguments: Any) -> None:
             'The Trainer saves no checkpoints because save_strategy is "no".', 'Set it to "steps" and set save_steps.'
         )
     if getattr(arguments, "save_only_model", False):
+        checkpoints.rule_out_resume()
         checkpoints.warn(
             "A restart loses all steps, because the Trainer saves no optimizer with save_only_model.",
             "Remove that option.",

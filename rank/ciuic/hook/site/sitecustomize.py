@@ -36,6 +36,9 @@ def _main():  # type: () -> None
         # If there is no other module, this raises the ImportError that `site` expects and ignores.
         __import__(__name__)
     finally:
+        # A process that a local command has detached, such as a tmux server, can outlive the run.
+        if "CIUIC_ATTACHED" in os.environ and not os.access(os.environ.get("CIUIC_ATTEMPT_DIR", ""), os.W_OK):
+            os.environ.pop("CIUIC_ATTEMPT_DIR", None)
         if "CIUIC_ATTEMPT_DIR" in os.environ and sys.version_info >= (3, 9):
             _install_hook(directory)
         sys.modules.setdefault(__name__, this_module)
