@@ -4,8 +4,16 @@ Kubernetes requires a structural schema, so references are inlined, and titles a
 removed.
 """
 
+import ast
+import inspect
 import re
+import textwrap
+from functools import cache
+from itertools import pairwise
 from typing import Any
+
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
+from pydantic_core.core_schema import ModelSchema
 
 from ciuic_api import GROUP, KIND, PLURAL, VERSION
 from ciuic_api.names import MAX_JOB_NAME
@@ -93,8 +101,34 @@ def to_structural_schema(node: dict[str, Any], definitions: dict[str, Any]) -> d
     return result
 
 
+class _DescribedSchema(GenerateJsonSchema):
+    """Adds the docstrings of fields. pydantic can do that too, but would parse the sources at each start of the CLI."""
+
+    def model_schema(self, schema: ModelSchema) -> JsonSchemaValue:
+        result = super().model_schema(schema)
+        model = schema["cls"]
+        for name, field in model.model_fields.items():
+            owner = next(base for base in model.__mro__ if name in inspect.get_annotations(base))
+            key = field.alias or name
+            if (text := _read_field_docstrings(owner).get(name)) and key in result["properties"]:
+                result["properties"][key].setdefault("description", text)
+        return result
+
+
+@cache
+def _read_field_docstrings(model: type) -> dict[str, str]:
+    (definition,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
+    assert isinstance(definition, ast.ClassDef)
+    docstrings = {}
+    for statements in pairwise(definition.body):
+        match statements:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                docstrings[name] = inspect.cleandoc(text)
+    return docstrings
+
+
 def model_schema(model: type[Schema]) -> dict[str, Any]:
-    raw = model.model_json_schema(by_alias=True, mode="validation")
+    raw = model.model_json_schema(by_alias=True, mode="validation", schema_generator=_DescribedSchema)
     return to_structural_schema(raw, raw.get("$defs", {}))
 
 

@@ -13,9 +13,7 @@ from pydantic.alias_generators import to_camel
 class Schema(BaseModel):
     """An immutable API model that uses camelCase in JSON and snake_case in Python, and rejects unknown fields."""
 
-    model_config = ConfigDict(
-        alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True, use_attribute_docstrings=True
-    )
+    model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True)
 
     def to_json(self) -> dict[str, Any]:
         """Serialize the model as the API server stores it, with camelCase keys and without unset optional fields."""
