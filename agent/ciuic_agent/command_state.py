@@ -61,10 +61,11 @@ def select_processes_to_kill(pids: list[int], state: CommandState) -> list[int]:
     if state.has_ended_by_itself:
         return []
     workers = {record.pid for record in processes.read_workers(Path(state.attempt_dir)).values()}
+    sessions = {state.session, *workers}  # A launcher makes each worker the leader of a session.
     attached = set()
     for pid in pids:
         with suppress(ProcessLookupError):
-            if pid in workers or os.getsid(pid) == state.session or _has_rank_variables(pid):
+            if pid in workers or os.getsid(pid) in sessions or _has_rank_variables(pid):
                 attached.add(pid)
     return [pid for pid in pids if pid in attached or not attached.isdisjoint(procfs.list_ancestors(pid))]
 

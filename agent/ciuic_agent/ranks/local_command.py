@@ -16,6 +16,7 @@ import signal
 import subprocess
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from ciuic.ipc.processes import ProcessRecord, ProcessRole
@@ -34,6 +35,7 @@ from ciuic_agent.ranks.processes import (
     record_start_error,
     start_forwarding,
 )
+from ciuic_agent.ranks.reporting import RankInfo
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.agent_config import AgentConfig, Attachment
 from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE, Directive
@@ -224,6 +226,13 @@ class LocalRanks(RankGroup):
         if self._ranks and not self.is_starting:
             self._publish_state(is_restarting=directive is not None and directive.attempt > self._attempt)
         return exited
+
+    def describe_ranks(self) -> list[RankInfo]:
+        ranks = super().describe_ranks()
+        command = self._ranks[0].launcher
+        if self._attachment is None or command is None:
+            return ranks
+        return [replace(rank, lines=rank.lines or tuple(command.lines)) for rank in ranks]  # They share its output.
 
     def _publish_state(self, *, is_restarting: bool) -> None:
         first = self._ranks[0]

@@ -35,7 +35,8 @@ class ProgressReporter:
         if not self._shows_states and (job.problem is None or job.state == State.RUNNING):
             resume = job.resume
             if job.problem is not None:
-                texts[job.reason] = _describe_problem(job.problem)
+                findings = [warning.findings for warning in job.warnings if warning.reason == job.reason]
+                texts[f"{job.reason} {findings}"] = _describe_problem(job.problem)
             if (
                 resume
                 and resume.checkpoint

@@ -3,7 +3,6 @@
 import json
 import os
 import pty
-import re
 import signal
 import subprocess
 import threading
@@ -25,7 +24,7 @@ from ciuic.saves import save_if_requested
 restored = os.environ.get("CIUIC_RESUME_FROM")
 step = int(pathlib.Path(restored).read_text()) if restored else 0
 progress.restored(step)
-print("starting from", step)
+print("starting from", step, flush=True)
 pathlib.Path("pid").write_text(str(os.getpid()))
 pathlib.Path("out").mkdir(exist_ok=True)
 
@@ -37,12 +36,11 @@ while not os.path.exists("finish"):
     step += 1
     time.sleep(0.05)
     progress.step(step, loss=1 / step)
+    if step == 10:
+        print("step 10")
     if step == 3:
         save()
-    if "IGNORES_STOP" in os.environ:
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    else:
-        save_if_requested(step, save)
+    save_if_requested(step, (lambda: time.sleep(600)) if "SAVES_SLOWLY" in os.environ else save)
 """
 TRAIN = ("--checkpoint-directory", "out", "--checkpoint-pattern", "step-*", "--", "python", "train.py")
 
@@ -67,7 +65,7 @@ def test_run_survives_a_kill_and_continues_after_ctrl_c(project: Path) -> None:
     with start_run(project, *TRAIN) as run:
         kill_rank(project, run)
         run.process.send_signal(signal.SIGINT)
-        assert run.wait() == 130
+        assert run.wait() == -signal.SIGINT
     assert "killed by SIGKILL" in run.output and "starting from 3\n" in run.output
     assert find_last_save(project) > 3
 
@@ -92,13 +90,22 @@ def test_killed_runner_costs_no_restart_and_an_edit_needs_consent(project: Path)
     assert (run.job.state, run.job.restarts.total) == (State.COMPLETE, 0)
 
 
-@pytest.mark.parametrize("line", ["python train.py", "python train.py | tee log"])
-def test_wrapper_script_does_not_go_on_after_ctrl_c(project: Path, line: str) -> None:
+@pytest.mark.parametrize(
+    ("line", "number", "options"),
+    [
+        ("python train.py", signal.SIGINT, ()),
+        ("python train.py | tee log", signal.SIGTERM, ()),
+        ("python train.py | tee log", signal.SIGINT, ("--gpus", "0")),
+    ],
+)
+def test_wrapper_script_does_not_go_on_after_a_signal(
+    project: Path, line: str, number: int, options: tuple[str, ...]
+) -> None:
     (project / "run.sh").write_text(f"{line}\nrm -r out\n")
-    with start_run(project, *TRAIN[:-2], "bash", "run.sh") as run:
+    with start_run(project, *options, *TRAIN[:-2], "bash", "run.sh") as run:
         run.wait_until(lambda job: job.last_checkpoint)
-        run.process.send_signal(signal.SIGINT)
-        assert run.wait() == 130
+        run.process.send_signal(number)
+        assert run.wait() == -number
     assert find_last_save(project) > 3
 
 
@@ -106,18 +113,18 @@ def test_failed_run_continues_from_its_checkpoint(project: Path) -> None:
     with start_run(project, "--max-restarts", "0", *TRAIN) as run:
         run.wait_until(lambda job: job.last_checkpoint)
         os.kill(int((project / "pid").read_text()), signal.SIGKILL)
-        assert run.wait() == 137
+        assert run.wait() == -signal.SIGKILL
     (project / "finish").touch()
     with start_run(project, *TRAIN) as run:
         assert run.wait() == 0 and "starting from 3\n" in run.output
 
 
-def test_run_without_a_known_checkpoint_says_how_to_declare_one(project: Path) -> None:
-    with start_run(project, "--max-restarts", "0", "--", "python", "train.py", env={"IGNORES_STOP": "1"}) as run:
-        run.wait_until(lambda job: job.step and job.step > 3)
+def test_unprotected_run_says_what_would_protect_it(project: Path) -> None:
+    with start_run(project, "--", "python", "train.py") as run:
+        run.wait_until(lambda job: "Not protected" in run.output)
         os.kill(int((project / "pid").read_text()), signal.SIGKILL)
-        assert run.wait() == 137
-    assert "name its place with --checkpoint-directory" in " ".join(run.output.split())
+        assert run.wait() == -signal.SIGKILL
+    assert run.output.count("starting from") == 1 and "--resume-args" in run.output.splitlines()[-1]
 
 
 @pytest.mark.parametrize(("options", "starts"), [((), 1), (("--max-restarts", "1"), 2)])
@@ -134,21 +141,20 @@ def test_unusable_bucket_ends_the_command(tmp_path: Path) -> None:
     assert result.returncode == 1 and "--store DIRECTORY" in result.stdout
 
 
-def test_nohup_ignores_a_hangup_and_a_second_ctrl_c_stops_at_once(project: Path) -> None:
-    with start_run(project, *TRAIN, env={"IGNORES_STOP": "1"}, program=("nohup", *PROGRAM)) as run:
+def test_nohup_ignores_a_hangup_and_a_second_ctrl_c_passes_at_once(project: Path) -> None:
+    with start_run(project, *TRAIN, env={"SAVES_SLOWLY": "1"}, program=("nohup", *PROGRAM)) as run:
         step = run.wait_until(lambda job: job.last_checkpoint).step
         run.process.send_signal(signal.SIGHUP)
         assert run.wait_until(lambda job: job.step > step + 40).state == State.RUNNING
         processes = run.list_processes()
         run.process.send_signal(signal.SIGINT)
-        step = run.wait_until(lambda job: job.state == State.SUSPENDING).step
-        run.wait_until(lambda job: job.step > step + 5)
+        run.wait_until(lambda job: "on request" in run.output)
         run.process.send_signal(signal.SIGINT)
-        assert run.wait() == 130
+        assert run.wait() == -signal.SIGINT
     assert not any(process.is_running() for process in processes)
 
 
-def test_terminal_shows_the_loss_and_closing_it_saves(project: Path) -> None:
+def test_closing_the_terminal_saves(project: Path) -> None:
     terminal, device = pty.openpty()
     command = ["env", "--default-signal", "setsid", "--ctty", *PROGRAM, "run", "--local", *TRAIN]
     environ = build_environ({"TERM": "xterm"})
@@ -156,10 +162,10 @@ def test_terminal_shows_the_loss_and_closing_it_saves(project: Path) -> None:
     try:
         os.close(device)
         screen = b""
-        while not re.search(rb"step \d\d+ +loss 0\.0", screen):
+        while b"step 10" not in screen:
             screen += os.read(terminal, 4096)
         os.close(terminal)
-        assert process.wait(TIMEOUT_SECONDS) == 129
+        assert process.wait(TIMEOUT_SECONDS) == -signal.SIGHUP
     finally:
         process.kill()
     assert find_last_save(project) >= 10

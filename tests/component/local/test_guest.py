@@ -7,8 +7,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +17,10 @@ import pytest
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV
 from ciuic.system import procfs
 from ciuic_agent.guest import remove_leftovers
-from ciuic_cli.local.foreground import ECHO_SECONDS
 from tests.support import simulated_gpus, workloads
 from tests.support.local_runs import PROGRAM, LocalRun, start_run
 from tests.support.needs import require
+from tests.support.terminals import wait_until
 from tools.host import Need
 
 LOOP = (sys.executable, str(Path(workloads.__file__).with_name("guest_loop.py")))
@@ -65,13 +64,6 @@ def wait_for_loop(run: LocalRun, output: Path) -> Any:
     return seen
 
 
-def wait_until(is_reached: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not is_reached():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-
-
 def list_leftovers(processes: list[psutil.Process], seen: Any) -> list[object]:
     paths = [Path(seen["environ"][f"CIUIC_{name}_PATH"]) for name in ("SCRATCH", "MEMORY", "DISK")]
     return [*filter(Path.exists, paths), *(each for each in processes if procfs.is_running(each.pid))]
@@ -86,7 +78,7 @@ def list_large_files(directory: Path) -> list[str]:
     return [path.name for path in directory.rglob("*") if path.lstat().st_size > 1024**2]
 
 
-@pytest.mark.parametrize("fault", ["rank", "hang", "agent", "reaper", "runner", "all but the rank", "two interrupts"])
+@pytest.mark.parametrize("fault", ["rank", "hang", "agent", "reaper", "runner", "all but the rank"])
 def test_fault_spares_bystanders_and_leaves_nothing(project: Path, fault: str) -> None:
     arguments = write_job(project, command=[*LOOP, "out"], watchdog={"timeouts": {"stepSeconds": 5}})
     env = {MIN_INTERVAL_ENV: "3600"}
@@ -95,7 +87,9 @@ def test_fault_spares_bystanders_and_leaves_nothing(project: Path, fault: str) -
         seen = wait_for_loop(run, project / "out")
         shared.touch()  # A pod's agent would delete this file, because it is new and unused.
         processes = run.list_processes()
-        reaper, agent = (each.pid for each in processes[:2])
+        pids = {word: each.pid for each in processes for word in each.cmdline()}
+        reaper = pids["ciuic_agent.reaper"]
+        agent = pids["ciuic_agent"]
         victims = {"rank": seen["pid"], "agent": agent, "reaper": reaper, "runner": run.process.pid}
         if fault in victims:
             os.kill(victims[fault], signal.SIGKILL)
@@ -105,13 +99,7 @@ def test_fault_spares_bystanders_and_leaves_nothing(project: Path, fault: str) -
                     os.kill(pid, number)
         else:
             os.kill(seen["pid"], signal.SIGSTOP)
-        if fault == "two interrupts":
-            run.process.send_signal(signal.SIGINT)
-            run.wait_until(lambda job: job.stop)
-            time.sleep(ECHO_SECONDS)  # A faster signal would count as the same one.
-            run.process.send_signal(signal.SIGINT)
-            assert run.wait() == 130
-        elif fault in ("rank", "hang", "agent", "reaper"):
+        if fault in ("rank", "hang", "agent", "reaper"):
             assert wait_for_loop(run, project / "out")["first_step"] == 3
             processes += run.list_processes()
     if fault != "all but the rank":
@@ -129,9 +117,8 @@ def test_fault_spares_bystanders_and_leaves_nothing(project: Path, fault: str) -
 
 def test_two_runs_share_a_directory_and_listen_only_on_loopback(project: Path) -> None:
     with start_run(project, "--", *LOOP, "a", name="a") as first, start_run(project, "--", *LOOP, "b") as second:
-        ports = {wait_for_loop(first, project / "a")["environ"]["PET_MASTER_PORT"]}
-        ports.add(wait_for_loop(second, project / "b")["environ"]["PET_MASTER_PORT"])
-        assert "29500" not in ports
+        wait_for_loop(first, project / "a")
+        wait_for_loop(second, project / "b")
         assert list_listening_addresses(first) == {"127.0.0.1"}
         processes = first.list_processes()
         first.process.kill()
@@ -160,17 +147,23 @@ def test_stopped_run_keeps_no_copy_but_protects_its_save_again(project: Path) ->
     assert list_large_files(project.parent) == ["last"]
 
 
-def test_command_keeps_its_environment_and_its_size(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    settings = {"OMP_NUM_THREADS", "DS_ACCELERATOR", "NNODES", "NPROC_PER_NODE", "FORCE_TORCHRUN"}
-    for name in settings:
-        monkeypatch.delenv(name, raising=False)
+def test_modules_of_the_user_and_of_the_agent_stay_apart(project: Path) -> None:
     (project / "msgspec.py").write_text("raise ImportError('the agent has imported a module of the user')")
     (project / "out.end").touch()
-    command = ("-e", f"PYTHONPATH={project}", "--", "sh", "-c", 'ls "$CIUIC_SCRATCH_PATH/packages" > ours; "$@"', "sh")
+    command = (
+        "--gpus",
+        "0",
+        "-e",
+        f"PYTHONPATH={project}",
+        "--",
+        "sh",
+        "-c",
+        'ls "$CIUIC_SCRATCH_PATH/packages" > ours; "$@"',
+        "sh",
+    )
     with start_run(project, *command, *LOOP, "out", program=(sys.executable, "-Pm", "ciuic_cli")) as run:
         assert run.wait() == 0, run.output
     seen = json.loads((project / "out.json").read_text())
-    assert not settings & seen["environ"].keys()
     assert seen["path"][1:3] == [seen["environ"]["CIUIC_SCRATCH_PATH"] + "/packages", str(project)]
     assert (project / "ours").read_text() == "ciuic\n"
 

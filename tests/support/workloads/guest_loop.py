@@ -4,6 +4,7 @@ It writes what it has seen to DIRECTORY.json. It ends when DIRECTORY.end exists,
 DIRECTORY.tear does.
 """
 
+import atexit
 import json
 import os
 import signal
@@ -49,8 +50,9 @@ def save_automatically(directory: Path) -> Path:
     return write_state(directory)
 
 
-# Neither its session nor its environment shows that this process belongs to the job.
-helper = subprocess.Popen(["/bin/sleep", "600"], env={}, start_new_session=True)
+# Its environment does not show that this process belongs to the job.
+helper = subprocess.Popen(["/bin/sleep", "600"], env={})
+atexit.register(helper.kill)
 heartbeats.begin_training(helper, step)
 save_requests.offer(Saver("loop", save, save_automatically, lambda: SAVE_BYTES, is_alone=True))
 publish()
@@ -62,6 +64,5 @@ while not output.with_suffix(".end").exists():
         save()
     save_requests.reach_boundary(step)
 save()
-helper.kill()
 checkpoints.end_stage()
 heartbeats.end_training()

@@ -1,0 +1,151 @@
+"""A local command is started again only to continue, saves before a signal, and may be paused for any time."""
+
+import json
+import os
+import shlex
+import signal
+import sys
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+from ciuic.ipc.save_requests import MIN_INTERVAL_ENV
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import State
+from deepseekjob.cluster.job_summary import read_status
+from tests.support import workloads
+from tests.support.local_runs import PROGRAM, LocalRun, call, start_run
+from tests.support.terminals import start_session, wait_until
+
+LOOP = shlex.join([sys.executable, str(Path(workloads.__file__).with_name("guest_loop.py")), "out"])
+RUN = ("run", "--local", "--name", "job")
+WITH_FLAG = """
+import os, pathlib, sys, time
+from ciuic import progress
+saved = pathlib.Path("last")
+done = int(saved.read_text()) if "--resume" in sys.argv else 0
+for step in range(done + 1, 10):
+    progress.step(step)
+    saved.write_text(str(step))
+    print("step", step, flush=True)
+    if step in (3, 6):
+        os.kill(os.getpid(), 9 if step == 3 else 15)
+"""
+IGNORES_ITS_SAVE = """
+import os, time, torch
+model = torch.nn.Linear(8, 8)
+optimizer = torch.optim.Adam(model.parameters())
+os.makedirs("out", exist_ok=True)
+print(os.getpid(), file=open("pid", "w"), flush=True)
+try:
+    for step in range(1, 10_000):
+        model(torch.ones(8)).square().mean().backward()
+        optimizer.step()
+        time.sleep(0.05)
+        if step == 5:
+            torch.save((model.state_dict(), optimizer.state_dict()), "out/last.pt")
+finally:
+    torch.save(model.state_dict(), "out/last.pt")
+"""
+PAUSES = """
+import os, sys, time
+from ciuic import progress
+for step in range(1, 10_000):
+    progress.step(step)
+    time.sleep(0.05)
+    if os.path.exists("pause"):
+        os.unlink("pause")
+        exec(sys.argv[1])
+"""
+HANG_SECONDS = 5
+
+
+def test_resume_args_alone_apply_to_every_later_start(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(WITH_FLAG)
+    results = [call(tmp_path, *RUN, "--resume-args=--resume", "--", "python", "train.py") for _ in range(2)]
+    steps = [line for result in results for line in result.stdout.splitlines() if line.startswith("step")]
+    assert steps == [f"step {step}" for step in range(1, 10)], results
+    assert [result.returncode for result in results] == [-signal.SIGTERM, 0]
+
+
+def test_failure_after_an_adapter_has_seen_the_end_is_not_repeated(tmp_path: Path) -> None:
+    (tmp_path / "out.end").touch()
+    result = call(tmp_path, *RUN, "--", "sh", "-c", f"echo start >>starts; {LOOP}; exit 4")
+    assert (result.returncode, (tmp_path / "starts").read_text()) == (4, "start\n"), result.stdout
+    assert "its training had ended" in result.stdout
+
+
+def test_hidden_failure_is_named_and_the_run_can_continue(tmp_path: Path) -> None:
+    command = ("--", "sh", "-c", f"{LOOP}; echo went on")
+    with start_run(tmp_path, *command, env={MIN_INTERVAL_ENV: "3600"}) as run:
+        run.wait_until(lambda job: job.last_checkpoint and "Protected from the first checkpoint on" in run.output)
+        worker = psutil.Process(json.loads((tmp_path / "out.json").read_text())["pid"])
+        for process in (*worker.children(), worker):
+            process.kill()
+        assert run.wait() == 0
+    assert run.output.count("went on") == 1 and "exited with code 0 despite this failure" in run.output
+    assert "Step 3 is saved" in run.output.splitlines()[-1]
+    (tmp_path / "out.end").touch()
+    assert "completed" in call(tmp_path, *RUN, *command).stdout
+    assert json.loads((tmp_path / "out.json").read_text())["first_step"] == 3
+
+
+def test_script_that_ignores_its_declared_checkpoint_cannot_overwrite_it(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(IGNORES_ITS_SAVE)
+    with start_run(tmp_path, "--checkpoint-directory", "out", "--", "python", "train.py") as run:
+        run.wait_until(lambda job: job.last_checkpoint)
+        saved = (tmp_path / "out/last.pt").read_bytes()
+        os.kill(int((tmp_path / "pid").read_text()), signal.SIGKILL)
+        assert run.wait() == 1
+    assert (run.job.reason, run.job.attempt) == (Reason.RESUME_FAILED, 2), run.output
+    assert (tmp_path / "out/last.pt").read_bytes() == saved
+
+
+@pytest.mark.parametrize("caller", ["exec {}", "{} 2>&1 | tee log; touch next-line"])
+def test_ctrl_c_on_a_terminal_saves_first(tmp_path: Path, caller: str) -> None:
+    with start_session(tmp_path, caller.format(f"{shlex.join([*PROGRAM, *RUN])} -- {LOOP}")) as session:
+        session.wait_for("Protected")
+        run = LocalRun(tmp_path, "job", session.process, Path(os.devnull))
+        run.wait_until(lambda job: (job.step or 0) > 3)
+        session.interrupt()
+        wait_until(lambda: session.process.poll() is not None)
+    assert session.process.returncode == -signal.SIGINT and not (tmp_path / "next-line").exists()
+    assert (run.job.state, run.job.step) == (State.SUSPENDED, int((tmp_path / "out/last").read_text())), session.text
+
+
+def shorten_hang_timeout(run: LocalRun) -> None:
+    """No option sets this for a command that runs as it was typed."""
+    run.wait_until(lambda job: (job.step or 0) > 20)
+    run.machine.get_run("job").write("requests", {"spec": {"watchdog": {"timeouts": {"stepSeconds": HANG_SECONDS}}}})
+
+
+@pytest.mark.parametrize(("options", "attempt"), [((), 1), (("--resume-args=--resume",), 2)])
+def test_hang_restarts_only_a_protected_command(tmp_path: Path, options: tuple[str, ...], attempt: int) -> None:
+    (tmp_path / "train.py").write_text(PAUSES)
+    with start_run(tmp_path, *options, "--", "python", "train.py", "os.kill(os.getpid(), 19)") as run:
+        shorten_hang_timeout(run)
+        (tmp_path / "pause").touch()
+        job = run.wait_until(lambda job: job.attempt == 2 or "is not restarted, because nothing" in run.output)
+        assert job.attempt == attempt and not job.is_finished
+
+
+@pytest.mark.parametrize("pause", ["breakpoint()", "input()", "Ctrl+Z"])
+def test_pause_of_a_person_is_no_hang(tmp_path: Path, pause: str) -> None:
+    (tmp_path / "train.py").write_text(PAUSES)
+    command = shlex.join([*PROGRAM, *RUN, "--max-restarts", "3", "--", "python", "train.py", pause])
+    is_terminal = pause != "breakpoint()"  # On a terminal, a debugger would also count as a prompt.
+    with start_session(tmp_path, f"set -m; {command}; read line; fg", is_terminal) as session:
+        run = LocalRun(tmp_path, "job", session.process, Path(os.devnull))
+        shorten_hang_timeout(run)
+        if pause == "Ctrl+Z":
+            session.type("\x1a")
+        else:
+            (tmp_path / "pause").touch()
+        time.sleep(2 * HANG_SECONDS)  # This is the pause.
+        step = run.job.step or 0
+        session.type("continue\n")
+        run.wait_until(lambda job: (job.step or 0) > step + 40)
+        status = read_status(run.machine.get_job("job"))
+    assert (status.attempt, status.diagnostics_request_id) == (1, 0), session.text
