@@ -30,7 +30,13 @@ class GuestAgent:
     """One agent and all processes of its job. They end when the process that has created this object does."""
 
     def __init__(
-        self, directory: Path, config: AgentConfig, environ: Mapping[str, str], token: str, lock_fd: int
+        self,
+        parent: reaper.Reaper,
+        directory: Path,
+        config: AgentConfig,
+        environ: Mapping[str, str],
+        token: str,
+        lock_fd: int,
     ) -> None:
         """Start the agent in the current working directory. Raises OSError.
 
@@ -70,18 +76,10 @@ class GuestAgent:
         }
         if config.training is not None:
             environ = {**_locate_hub_caches(environ), **environ}
-        descriptors = [lock_fd]
-        if config.attachment is not None:
-            descriptors += [*config.attachment.streams, *config.attachment.descriptors]
-        self._process = subprocess.Popen(
-            [*reaper.ISOLATED_PYTHON, "-m", reaper.__name__, *self._directories],
-            env={**environ, **variables},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            pass_fds=descriptors,
-            process_group=0,  # The command needs the terminal of this session, but the agent must not get its signals.
-        )
+        assignment = reaper.Assignment({**environ, **variables}, list(map(str, self._directories)))
+        parent.start_agent(assignment, lock_fd, config.attachment.streams if config.attachment is not None else ())
+        self._parent = parent
+        self._process = parent.process
         assert self._process.stdout is not None
         self.output = self._process.stdout
         """The pod's log. The caller reads and closes it."""
@@ -91,14 +89,11 @@ class GuestAgent:
         return self._process.poll()
 
     def terminate(self) -> None:
-        assert self._process.stdin is not None
-        with suppress(BrokenPipeError):
-            os.write(self._process.stdin.fileno(), bytes([MACHINE.termination_signal]))
+        self._parent.signal_agent(MACHINE.termination_signal)
 
     def close(self) -> None:
         """Kill whatever still runs, and delete the private directories. This blocks and may be repeated."""
-        assert self._process.stdin is not None
-        self._process.stdin.close()
+        self._parent.close()
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(reaper.KILL_TIMEOUT_SECONDS)
         _clean_up(self._directories)

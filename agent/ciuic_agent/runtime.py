@@ -45,7 +45,6 @@ from ciuic_agent.attempt_runner import AttemptRunner
 from ciuic_agent.automatic_saves.storage import record_ordered_restart
 from ciuic_agent.bootstrap import AgentSetup
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
-from ciuic_agent.command_state import survive_forwarded_signals
 from ciuic_agent.container import TERMINATION_LOG, redact_termination_message, report_fatal_error
 from ciuic_agent.health.resource_pressure import ResourceMonitor
 from ciuic_agent.host import get_host
@@ -100,8 +99,6 @@ class Runtime:
         """
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGCHLD, self._wakeup.set)
-        if not self._host.owns_command:
-            survive_forwarded_signals()
         loop.add_signal_handler(self._host.termination_signal, self._handle_sigterm)
         if self._host.termination_signal in early_signals:
             self._handle_sigterm()

@@ -22,7 +22,7 @@ from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, parse_vendor
-from ciuic.system import cgroup_memory, procfs
+from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.host import get_host
 from ciuic_agent.interpreter import activate_packages, build_python_path
@@ -524,7 +524,7 @@ class AttachedLauncher(Launcher):
     """Starts a local command as its user has typed it. It gains only the hook and the variables that the hook reads."""
 
     def build_node_spec(self, first: RankSpec) -> RankSpec:
-        given = procfs.undo_locale_coercion(self.filter_environ())
+        given = self.filter_environ()
         ours = _select_own_variables(super().build_node_spec(first).environ)
         environ = given | ours | {launchers.ATTACHED: "1"}
         del environ["CIUIC_SCRATCH_PATH"]  # It marks the processes that end with the agent.

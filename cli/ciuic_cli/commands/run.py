@@ -231,13 +231,14 @@ def run_project(
 
 def _run_locally(task: Task, alerts: Path | None, dry_run_format: OutputFormat | None) -> int:
     require_linux()
-    from ciuic_cli.local.foreground import run_in_foreground  # Importing the planner would slow down other commands.
+    machine = Machine(find_root())
+    if dry_run_format is None:
+        from ciuic_cli.local.start import start_local_run  # Importing the agent would slow down other commands.
+
+        return start_local_run(machine, task, alerts)
     from ciuic_cli.local.manifest import build_local_job
 
-    machine = Machine(find_root())
     job = build_local_job(task, machine.root)
-    if dry_run_format is None:
-        return run_in_foreground(machine, job, alerts)
     if dry_run_format is not OutputFormat.TABLE:
         print_data(job.body, dry_run_format)
     else:

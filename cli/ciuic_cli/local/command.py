@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ciuic_agent.command_state import get_output_copy
+from ciuic_agent.reaper import Reaper
 from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import AGENT_PREFIX, parse_line
 from ciuic_api.status.job import State
@@ -83,11 +84,11 @@ def describe_saved_work(job: Job, use: CheckpointUse, continuation: str) -> str:
 class ForegroundCommand:
     """Use this in the main thread. A command that is not attached has ranks of ours, whose lines come from the log."""
 
-    def __init__(self, run: Run, senders: Sequence[AlertSender], *, is_attached: bool) -> None:
+    def __init__(self, run: Run, senders: Sequence[AlertSender], reaper: Reaper, *, is_attached: bool) -> None:
         self._run = run
         self._group = CommandGroup(run.job.spec.full_command)
         self._relays: list[OutputRelay] = []
-        self._runner = Runner(run, senders, self._attach() if is_attached else None)
+        self._runner = Runner(run, senders, self._attach() if is_attached else None, reaper)
         self._router = SignalRouter(self._runner, self._group, self._relays, self._say)
         self._reporter = ProgressReporter("Ctrl+C", first_attempt=run.job.status.attempt + 1, shows_states=False)
         self._status = run.job.status

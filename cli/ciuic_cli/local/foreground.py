@@ -12,6 +12,7 @@ from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
+from ciuic_agent.reaper import Reaper
 from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import AGENT_PREFIX, parse_line
 from ciuic_api.status.job import State
@@ -32,7 +33,7 @@ from .signals import ECHO_SECONDS, USER_SIGNALS
 REFRESH_SECONDS = 0.25
 
 
-def run_in_foreground(machine: Machine, job: LocalJob, alerts: Path | None) -> int:
+def run_in_foreground(machine: Machine, job: LocalJob, alerts: Path | None, reaper: Reaper) -> int:
     """Run a job until it finishes or is stopped, and return its exit code or die of its signal. Raises ClientError."""
     senders = read_senders(alerts) if alerts is not None else []
     run = open_run(machine, job)
@@ -41,9 +42,9 @@ def run_in_foreground(machine: Machine, job: LocalJob, alerts: Path | None) -> i
         _print_results(run)
         return 0
     if run.job.spec.command:
-        code = ForegroundCommand(run, senders, is_attached=job.is_attached).run()
+        code = ForegroundCommand(run, senders, reaper, is_attached=job.is_attached).run()
     else:
-        code = _run_trainer(run, senders)
+        code = _run_trainer(run, senders, reaper)
     if code < 0:
         _die_of_signal(-code)
         return 128 - code  # PID 1 cannot signal itself.
@@ -58,9 +59,9 @@ def _die_of_signal(number: int) -> None:
     signal.raise_signal(number)
 
 
-def _run_trainer(run: Run, senders: Sequence[AlertSender]) -> int:
+def _run_trainer(run: Run, senders: Sequence[AlertSender], reaper: Reaper) -> int:
     _announce(run)
-    runner = Runner(run, senders)
+    runner = Runner(run, senders, reaper=reaper)
     signals = _handle_signals(runner)
     result = runner.start()
     try:

@@ -9,7 +9,7 @@ import secrets
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ciuic.system.procfs import undo_locale_coercion
+from ciuic.system import procfs
 from ciuic_agent.health.gpu_selection import list_visible_gpus
 from ciuic_api import names
 from ciuic_api.launchers import LaunchMode, expand_command
@@ -175,7 +175,7 @@ def _refuse_fields(spec: Json) -> None:
 
 def _build_environ(spec: Json, task: Task) -> dict[str, str]:
     """Return the environment of this shell with the job's variables, and collect those in `spec.env`."""
-    environ = undo_locale_coercion(os.environ)
+    environ = _read_caller_environ()
     for name, value in task.secrets.items():
         environ[name] = environ[f"{REDACT_ENV_PREFIX}{name}"] = value
     entries = (*find_trainer_container(spec.get("podTemplate", {})).get("env", ()), *spec.get("env", ()))
@@ -187,6 +187,15 @@ def _build_environ(spec: Json, task: Task) -> dict[str, str]:
                 f"the variable {name} has valueFrom, which needs a cluster; export {name}, and add --secret {name}"
             )
         (environ[name],) = expand_command([str(entry.get("value", ""))], environ)
+    return environ
+
+
+def _read_caller_environ() -> dict[str, str]:
+    """Return the environment with the LC_CTYPE that this process was given. Python sets it in the C locale."""
+    environ = {name: value for name, value in os.environ.items() if name != "LC_CTYPE"}
+    for entry in procfs.read_file(os.getpid(), "environ").split(b"\0"):
+        if entry.startswith(b"LC_CTYPE="):
+            environ["LC_CTYPE"] = os.fsdecode(entry.partition(b"=")[2])
     return environ
 
 

@@ -25,6 +25,7 @@ import msgspec
 
 from ciuic_agent.command_state import CommandState, read_state
 from ciuic_agent.guest import GuestAgent
+from ciuic_agent.reaper import Reaper
 from ciuic_api import names
 from ciuic_api.reasons import Reason
 from ciuic_api.runtime.tasks import race, wait_for_event
@@ -85,7 +86,14 @@ def limit_stalls(agent: Agent, seconds: float) -> Agent:
 class Runner:
     """Runs one job until it has finished or stopped."""
 
-    def __init__(self, run: Run, senders: Sequence[AlertSender] = (), attachment: Attachment | None = None) -> None:
+    def __init__(
+        self,
+        run: Run,
+        senders: Sequence[AlertSender] = (),
+        attachment: Attachment | None = None,
+        reaper: Reaper | None = None,
+    ) -> None:
+        """`reaper` has been started in advance for the first agent."""
         self.job = run.job
         self.lines = queue.Queue[str](MAX_QUEUED_LINES)
         """The agent's new log lines. Those that do not fit are only in the log."""
@@ -103,6 +111,7 @@ class Runner:
         self._saves_and_waits = False
         self._interrupted_until = self._paused_at = -math.inf
         self._observed_at = time.monotonic()
+        self._reaper = reaper
         self._attachment = attachment
         self._last_command_state = CommandState()
         self._run = run
@@ -335,7 +344,11 @@ class Runner:
         self._store = config.store
         config = msgspec.structs.replace(self._run.add_identity(config), attachment=self._attachment)
         self._token = secrets.token_urlsafe()
-        self.agent = GuestAgent(self._run.directory.path, config, self._run.environ, self._token, self._run.lock_fd)
+        reaper = self._reaper or Reaper()
+        self._reaper = None
+        self.agent = GuestAgent(
+            reaper, self._run.directory.path, config, self._run.environ, self._token, self._run.lock_fd
+        )
         self._log_writer = threading.Thread(target=self._write_log, args=(self.agent.output,), daemon=True)
         self._log_writer.start()
         name = names.pod_name(self.job.name, 0, incarnation)

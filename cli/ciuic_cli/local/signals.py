@@ -93,7 +93,7 @@ class SignalRouter:
 
     def run_once(self, timeout_seconds: float) -> None:
         """Wait for signals and pass them on. Then bring a pending save and the terminal up to date."""
-        witnesses = [self._group.witness] if self._group.witness.is_alive else []
+        witnesses = [self._group.witness.fileno()] if self._group.witness.is_alive else []
         if select.select([self._wakeup, *witnesses], [], [], timeout_seconds)[0]:
             self._handle_signals()
         state = self._runner.read_command_state()

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -119,15 +118,6 @@ def survives_signal(pid: int, number: int) -> bool:
 
 def _has_signal(pid: int, mask: str, number: int) -> bool:
     return bool(int(read_fields(pid, "status").get(mask, "0"), 16) >> (number - 1) & 1)
-
-
-def undo_locale_coercion(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return an environment with the LC_CTYPE that this process was given. Python sets it in the C locale (PEP 538)."""
-    result = {name: value for name, value in environ.items() if name != "LC_CTYPE"}
-    for entry in read_file(os.getpid(), "environ").split(b"\0"):
-        if entry.startswith(b"LC_CTYPE="):
-            result["LC_CTYPE"] = os.fsdecode(entry.partition(b"=")[2])
-    return result
 
 
 def list_ancestors(pid: int) -> list[int]:

@@ -87,9 +87,7 @@ def test_fault_spares_bystanders_and_leaves_nothing(project: Path, fault: str) -
         seen = wait_for_loop(run, project / "out")
         shared.touch()  # A pod's agent would delete this file, because it is new and unused.
         processes = run.list_processes()
-        pids = {word: each.pid for each in processes for word in each.cmdline()}
-        reaper = pids["ciuic_agent.reaper"]
-        agent = pids["ciuic_agent"]
+        reaper, agent = (each.pid for each in processes if "ciuic_agent.reaper" in each.cmdline())
         victims = {"rank": seen["pid"], "agent": agent, "reaper": reaper, "runner": run.process.pid}
         if fault in victims:
             os.kill(victims[fault], signal.SIGKILL)
