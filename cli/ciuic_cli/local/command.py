@@ -19,7 +19,7 @@ from ciuic_api.wire.agent_config import Attachment
 from ciuic_api.wire.messages import CheckpointUse
 from ciuic_cli.common.console import adapt_commands
 from ciuic_cli.views.progress import ProgressReporter
-from ciuic_operator.model.world import Job
+from ciuic_operator.model.world import Job, find_saved_checkpoint
 from ciuic_operator.outputs.alerts.sender import AlertSender
 from ciuic_operator.planner.recovery.local_restarts import (
     RESUME_ADVICE,
@@ -39,6 +39,20 @@ PREFIX = "DeepSeekJob: "
 """Each line of ours begins with this, also those of the hook."""
 POLL_SECONDS = 0.2
 SHOWN_LEVELS = ("WARNING", "ERROR")
+
+
+def describe_start(job: Job, *, is_continued: bool) -> str:
+    status = job.status
+    if not is_continued:
+        return f"Starting run {job.name}."
+    has_checkpoint = status.last_checkpoint is not None or status.last_committed is not None
+    if (
+        status.has_trained
+        and not has_checkpoint
+        and find_protection(job, CheckpointUse()) is not Protection.RESUME_ARGS
+    ):
+        return f"Starting run {job.name} again. No checkpoint is known, so it starts over unless it resumes by itself."
+    return f"Continuing run {job.name}."
 
 
 def describe_protection(job: Job, use: CheckpointUse) -> str:
@@ -70,6 +84,8 @@ def describe_saved_work(job: Job, use: CheckpointUse, continuation: str) -> str:
             saved = f"Step {saved_step} is saved, and the steps after it are not saved."
         else:
             saved = f"Step {saved_step} is saved."
+    elif (earlier := find_saved_checkpoint(job, status)) is not None and not use.running_seconds:
+        return f"Checkpoint {earlier.step} is saved. To continue, {continuation}."  # The command was not started.
     elif not status.has_trained:
         return "No step or save was seen."
     elif use.adapter and protection is Protection.ADAPTER:
@@ -111,7 +127,7 @@ class ForegroundCommand:
 
     def run(self) -> int:
         """Return the command's exit code, or the negated number of its fatal signal. Raises ClientError."""
-        self._say(f"{'Continuing' if self._run.is_continued else 'Starting'} run {self._run.name}.")
+        self._say(describe_start(self._run.job, is_continued=self._run.is_continued))
         result = self._runner.start()
         try:
             while not result.done():

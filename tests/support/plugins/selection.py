@@ -44,6 +44,7 @@ TRAINING_LIBRARIES = {
 LINUX_PATHS = (
     "tests/contract/test_examples.py",
     "tests/unit/agent/",
+    "tests/unit/cli/test_local_command.py",
     "tests/unit/cli/test_local_identity.py",
     "tests/unit/cli/test_local_jobs.py",
     "tests/unit/cli/test_rules.py",
