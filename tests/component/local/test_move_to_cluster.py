@@ -64,7 +64,7 @@ async def test_a_cluster_continues_a_run_only_after_it_has_stopped_locally(
             job.apply(**build_spec(str(volume), s3))
             await job.wait_for_status("the job waits for the local run", RUN_SECONDS, reason="RunOwned")
             local.process.send_signal(signal.SIGINT)
-            assert await asyncio.to_thread(local.wait) == 130, local.output
+            assert await asyncio.to_thread(local.wait) == -signal.SIGINT, local.output
             saved = local.job.last_committed
 
         status = await job.wait_for_status("the job trains", RUN_SECONDS, state="Running")

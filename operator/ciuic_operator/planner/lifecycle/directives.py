@@ -314,7 +314,10 @@ def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
         path_key = _sign(world.path_secret, f"paths/{job.namespace}")[:32]
         directive = replace(directive, path_key=path_key, directory=job.status.discovered_directory or "")
     if world.local_command is not None:
-        directive = replace(directive, has_trained=bool(status.has_trained), must_resume=not allows_all_restarts(job))
+        is_from_store = status.restored is not None and status.last_failure is None  # A new machine has no status.
+        directive = replace(
+            directive, has_trained=bool(status.has_trained) or is_from_store, must_resume=not allows_all_restarts(job)
+        )
     if job.makes_automatic_saves or job.capabilities.has_managed_loop:
         directive = replace(directive, failure_interval_seconds=estimate_failure_interval_seconds(world))
 
