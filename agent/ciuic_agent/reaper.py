@@ -51,7 +51,7 @@ class Reaper:
             self.process = subprocess.Popen(
                 [*ISOLATED_PYTHON, "-m", __name__, *(["ciuic_agent.runtime"] if imports_agent else [])],
                 env={**os.environ, "CIUIC_TERMINATION_PATH": os.devnull},
-                stdin=theirs,
+                stdin=theirs.fileno(),
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 close_fds=False,

@@ -45,6 +45,10 @@ err = create_console(stderr=True)
 
 is_local = ContextVar("is_local", default=False)
 """Whether the current command is about local runs."""
+hint_prefix = ContextVar("hint_prefix", default="")
+"""The beginning of hints and warnings while they share standard error with a user's command."""
+COMMAND_PREFIX = "DeepSeekJob: "
+"""The hook begins its lines in the same way."""
 
 
 def adapt_commands(text: str) -> str:
@@ -63,11 +67,11 @@ def print_result(text: str | Text) -> None:
 
 def print_hint(text: str, style: str = "dim") -> None:
     """Print a hint to standard error without wrapping it, so that a command in it can be copied."""
-    err.print(Text(adapt_commands(text), style=style), soft_wrap=True)
+    err.print(Text(hint_prefix.get() + adapt_commands(text), style=style), soft_wrap=True)
 
 
 def print_warning(text: str) -> None:
-    err.print(Text(f"warning: {adapt_commands(text)}", style="yellow"), soft_wrap=True)
+    err.print(Text(f"{hint_prefix.get()}warning: {adapt_commands(text)}", style="yellow"), soft_wrap=True)
 
 
 def print_error(text: str) -> None:

@@ -14,10 +14,11 @@ from ciuic_agent.command_state import get_output_copy
 from ciuic_agent.reaper import Reaper
 from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import AGENT_PREFIX, parse_line
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.agent_config import Attachment
 from ciuic_api.wire.messages import CheckpointUse
-from ciuic_cli.common.console import adapt_commands
+from ciuic_cli.common.console import COMMAND_PREFIX, adapt_commands
 from ciuic_cli.views.progress import ProgressReporter
 from ciuic_operator.model.world import Job, find_saved_checkpoint
 from ciuic_operator.outputs.alerts.sender import AlertSender
@@ -35,8 +36,6 @@ from .run import Run
 from .runner import Runner
 from .signals import SignalRouter
 
-PREFIX = "DeepSeekJob: "
-"""Each line of ours begins with this, also those of the hook."""
 POLL_SECONDS = 0.2
 SHOWN_LEVELS = ("WARNING", "ERROR")
 
@@ -106,7 +105,7 @@ class ForegroundCommand:
         self._relays: list[OutputRelay] = []
         self._runner = Runner(run, senders, self._attach() if is_attached else None, reaper)
         self._router = SignalRouter(self._runner, self._group, self._relays, self._say)
-        self._reporter = ProgressReporter("Ctrl+C", first_attempt=run.job.status.attempt + 1, shows_states=False)
+        self._reporter = ProgressReporter(None, first_attempt=run.job.status.attempt + 1, shows_states=False)
         self._status = run.job.status
         self._has_shown_protection = False
 
@@ -149,7 +148,7 @@ class ForegroundCommand:
         return self._choose_exit_code()
 
     def _say(self, text: str) -> None:
-        lines = "".join(f"{PREFIX}{remove_controls(line)}\n" for line in adapt_commands(text).splitlines())
+        lines = "".join(f"{COMMAND_PREFIX}{remove_controls(line)}\n" for line in adapt_commands(text).splitlines())
         if self._relays and not self._relays[-1].is_at_line_start:
             self._relays[-1].is_at_line_start = True
             lines = f"\n{lines}"
@@ -173,11 +172,16 @@ class ForegroundCommand:
         if runner.trained_attempt is not None and not self._has_shown_protection and job.status.state is State.RUNNING:
             self._has_shown_protection = True
             self._say(describe_protection(job, runner.checkpoint_use))
-        if job.status is not self._status:
-            self._status = job.status
-            changes = self._reporter.describe_changes(self._run.summarize(job.status))
-            if changes and runner.obstacle is None:
-                self._say(changes)
+        status = job.status
+        # With --resume-args, it does not matter that no checkpoint is known.
+        if status is self._status or status.reason == Reason.NO_CHECKPOINT_YET:
+            return
+        changes = self._reporter.describe_changes(self._run.summarize(status))
+        if changes and runner.obstacle is None:
+            self._say(changes)
+        if status.restarts.total > self._status.restarts.total:
+            self._say("The command restarts. To stop it, press Ctrl+C.")
+        self._status = status
 
     def _report_end(self) -> None:
         run = self._run
@@ -191,7 +195,11 @@ class ForegroundCommand:
         if status.state is State.FAILED:
             outcome = "failed"
             problem = status.problem
-            self._say(f"{problem.cause} {problem.remedy or ''}".strip() if problem else status.message or "")
+            self._say(problem.cause if problem else status.message or "")
+            # A command that has failed at its start has said why. The remedies for that are about images and pods.
+            has_failed_at_start = status.reason == Reason.RANK_FAILED and self._runner.trained_attempt is None
+            if problem and problem.remedy and not has_failed_at_start:
+                self._say(problem.remedy)
         continuation = "repeat the command" if run.is_named else f"repeat the command with --name {run.name}"
         self._say(f"Run {run.name} {outcome}. {describe_saved_work(job, self._runner.checkpoint_use, continuation)}")
 

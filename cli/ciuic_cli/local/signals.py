@@ -151,7 +151,8 @@ class SignalRouter:
             self._save_began_at = time.monotonic()
             self._waiting[number] = is_for_group
             self._runner.request_save(True)
-            self._say(f"Saving before {signal.Signals(number).name} is passed on. To skip this, press Ctrl+C again.")
+            advice = " To skip this, press Ctrl+C again." if number == signal.SIGINT else ""
+            self._say(f"Saving before {signal.Signals(number).name} is passed on.{advice}")
         elif may_wait and self._waiting and number != signal.SIGINT:  # A closing terminal sends several signals.
             self._waiting[number] = is_for_group
         else:
@@ -229,14 +230,18 @@ class SignalRouter:
 
 
 def _list_running_workers(state: CommandState) -> list[ProcessRecord]:
-    if not state.pids:
-        return []
-    return [worker for worker in read_workers(Path(state.attempt_dir)).values() if procfs.is_running(worker.pid)]
+    if state.pids:
+        with suppress(FileNotFoundError):  # The directory ends with the agent.
+            return [
+                worker for worker in read_workers(Path(state.attempt_dir)).values() if procfs.is_running(worker.pid)
+            ]
+    return []
 
 
 def _read_position(state: CommandState) -> tuple[str, int]:
     """Return the attempt and the step of the first rank. A report would be too late to tell what preceded a prompt."""
-    with closing(ProgressReader(Path(state.attempt_dir, "progress-00000"))) as reader:
+    progress = None
+    with suppress(FileNotFoundError), closing(ProgressReader(Path(state.attempt_dir, "progress-00000"))) as reader:
         progress = reader.read()
     return state.attempt_dir, progress.step if progress is not None else 0
 

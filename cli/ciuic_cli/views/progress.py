@@ -13,8 +13,11 @@ from deepseekjob.cluster.job_summary import JobSummary
 class ProgressReporter:
     """Describes a job's state and its warnings, once for each change."""
 
-    def __init__(self, stop_command: str, *, first_attempt: int = 0, shows_states: bool = True) -> None:
-        """Failures before `first_attempt` are old news. A progress bar can take the place of the normal states."""
+    def __init__(self, stop_command: str | None, *, first_attempt: int = 0, shows_states: bool = True) -> None:
+        """Failures before `first_attempt` are old news. A progress bar can take the place of the normal states.
+
+        Without `stop_command`, the caller announces restarts itself.
+        """
         self._first_attempt = first_attempt
         self._shows_states = shows_states
         self._stop_command = stop_command
@@ -30,7 +33,8 @@ class ProgressReporter:
             problem = job.problem if is_explained and job.problem else failure  # It also has the count of restarts.
             texts[key] = f"Attempt {failure.attempt} ended: {_describe_problem(problem)}"
             has_just_restarted = job.state == State.RUNNING and bool(self._reported) and key not in self._reported
-            if job.state == State.RESTARTING or has_just_restarted or "stop" in self._reported:
+            is_restarting = job.state == State.RESTARTING or has_just_restarted or "stop" in self._reported
+            if is_restarting and self._stop_command is not None:
                 texts["stop"] = f"The job restarts by itself. To stop it:  {self._stop_command}"
         if not self._shows_states and (job.problem is None or job.state == State.RUNNING):
             resume = job.resume

@@ -432,6 +432,8 @@ def _assess_ranks(world: World, stop: Stop, pods: list[Pod]) -> Assessment | Non
         return None
     if job.capabilities.has_managed_loop or can_save_before_stop(world):
         return Assessment(stop, StopResult.PENDING, "All ranks are stopping after the same step to save a checkpoint.")
+    if world.local_command is not None:
+        return Assessment(stop, StopResult.PENDING, f"The command gets SIGTERM and {rank_seconds} s to exit.")
     message = (
         f"The program of each rank gets SIGTERM and {rank_seconds} s to exit."
         " A shell that started it, such as sh -c, gets the signal only if it has a trap."

@@ -1,13 +1,15 @@
 """What a local run says about its command's saves, and how long a signal waits for one."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from ciuic.ipc.save_requests import StopSave
+from ciuic_agent.command_state import CommandState
 from ciuic_api.wire.messages import CheckpointUse, ScriptCheckpoint
 from ciuic_cli.local.command import describe_saved_work, describe_start
-from ciuic_cli.local.signals import STEP_SECONDS, is_save_pending
+from ciuic_cli.local.signals import STEP_SECONDS, _read_position, is_save_pending
 from ciuic_operator.model.world import Job
 from tests.support import builders
 
@@ -31,6 +33,10 @@ def test_last_line_names_the_saved_step(adapter: str, saved_step: int | None, ex
     newest = ScriptCheckpoint(path="/out/last", step=saved_step) if saved_step else None
     use = CheckpointUse(running_seconds=1, adapter=adapter, newest=newest)
     assert describe_saved_work(build_job(), use, "repeat it").startswith(expected)
+
+
+def test_position_can_be_read_after_the_agent_has_exited(tmp_path: Path) -> None:
+    assert _read_position(CommandState(attempt_dir=str(tmp_path / "deleted")))[1] == 0
 
 
 def test_run_claims_to_continue_only_if_something_resumes_it() -> None:
