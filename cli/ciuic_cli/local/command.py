@@ -90,7 +90,7 @@ def describe_saved_work(job: Job, use: CheckpointUse, continuation: str) -> str:
     elif use.adapter and protection is Protection.ADAPTER:
         return "Its steps are not saved, so the next start begins again."
     else:
-        saved = "No save was seen, but the command may have its own."
+        saved = "No save was seen, but the command may have its own. If it has none, begin a run with a new name."
     if protection is Protection.NONE or use.has_ignored_checkpoint:
         return f"{saved} To continue, {continuation}, and pass its option to resume in --resume-args."
     return f"{saved} To continue, {continuation}."

@@ -5,14 +5,17 @@ Each setting is applied, listed as not applied because it only concerns pods, or
 
 import glob
 import os
+import re
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import dropwhile
 from pathlib import Path
 
 from ciuic.system import procfs
 from ciuic_agent.health.gpu_selection import list_visible_gpus
 from ciuic_api import names
-from ciuic_api.launchers import LaunchMode, expand_command
+from ciuic_api.launchers import SHELLS, LaunchMode, expand_command
 from ciuic_api.plurals import format_count
 from ciuic_api.schema import without_nulls
 from ciuic_api.spec.checkpoint import PVC_SCHEME
@@ -56,6 +59,9 @@ POD_FIELDS = (
     "runPolicy.cleanPodPolicy",
     "runPolicy.ttlSecondsAfterFinished",
 )
+MAX_SCRIPT_CHARACTERS = 1024**2
+_SHELL_FIRST_LINE = re.compile(r"#!.*\b(ba|da|z)?sh\b")
+_READS_ANY_WORD = re.compile(r"\$\{?[@*#]|\bgetopts\b")
 USE_PATHS = "remove it, and name the files by their paths on this machine"
 
 
@@ -101,9 +107,31 @@ def build_local_job(task: Task, root: Path) -> LocalJob:
     if errors := validate_job(job, "the job") or find_rule_errors(parse_spec(job)):
         raise ClientError("\n".join(errors))
     _choose_store(spec, job["metadata"]["name"], store_directory, root)  # The rules would refuse a directory.
+    if spec["checkpoint"].get("resumeArgs"):
+        check_script_takes_arguments(get_command(spec))
     suggest_checkpoint_pattern(spec)
     is_named = bool(task.name or task.resume or task.file)
     return LocalJob(job, environ, is_attached, is_named=is_named, is_resume_forced=task.resume is not None)
+
+
+def check_script_takes_arguments(command: Sequence[str]) -> None:
+    """Raise ClientError if a command is a shell script that reads no added word. Each restart would start over."""
+    has_shell = Path(command[0]).name in SHELLS
+    words = list(dropwhile(lambda word: word.startswith("-"), command[1:])) if has_shell else command
+    try:
+        if not words or not Path(words[0]).is_file():
+            return
+        with Path(words[0]).open(errors="replace") as file:
+            text = file.read(MAX_SCRIPT_CHARACTERS)
+    except (OSError, ValueError):
+        return
+    is_shell_script = has_shell or words[0].endswith(".sh") or _SHELL_FIRST_LINE.match(text)
+    reads_next_word = any(int(number) >= len(words) for number in re.findall(r"\$\{?(\d{1,4})", text))
+    if is_shell_script and not reads_next_word and not _READS_ANY_WORD.search(text):
+        raise ClientError(
+            f'--resume-args would not reach the training, because {words[0]} does not use "$@"; add it to the training'
+            ' command, as in `python train.py "$@"`'
+        )
 
 
 def _refuse_options(task: Task) -> None:

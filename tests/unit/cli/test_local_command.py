@@ -1,5 +1,6 @@
 """What a local run says about its command's saves, and how long a signal waits for one."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -9,8 +10,10 @@ from ciuic.ipc.save_requests import StopSave
 from ciuic_agent.command_state import CommandState
 from ciuic_api.wire.messages import CheckpointUse, ScriptCheckpoint
 from ciuic_cli.local.command import describe_saved_work, describe_start
+from ciuic_cli.local.manifest import build_local_job
 from ciuic_cli.local.signals import STEP_SECONDS, _read_position, is_save_pending
 from ciuic_operator.model.world import Job
+from deepseekjob import ClientError, Task
 from tests.support import builders
 
 
@@ -37,6 +40,26 @@ def test_last_line_names_the_saved_step(adapter: str, saved_step: int | None, ex
 
 def test_position_can_be_read_after_the_agent_has_exited(tmp_path: Path) -> None:
     assert _read_position(CommandState(attempt_dir=str(tmp_path / "deleted")))[1] == 0
+
+
+@pytest.mark.parametrize(
+    ("command", "script", "is_refused"),
+    [
+        ("bash -e run", "python train.py", True),
+        ("./run", "#!/usr/bin/env bash\npython train.py", True),
+        ("bash run small", "python train.py $1", True),
+        ("bash run small", "python train.py $1 $2", False),
+        ("bash run", 'python train.py "$@"', False),
+        ("./run", "#!/usr/bin/env python\nimport train", False),
+    ],
+)
+def test_script_must_take_its_resume_arguments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, script: str, is_refused: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "run").write_text(script)
+    with pytest.raises(ClientError, match="would not reach") if is_refused else nullcontext():
+        build_local_job(Task(command=command.split(), resume_args=["--resume"]), tmp_path)
 
 
 def test_run_claims_to_continue_only_if_something_resumes_it() -> None:

@@ -42,7 +42,7 @@ class Obstacle(enum.StrEnum):
     INTERRUPTED = "it was asked to stop"
     IGNORED_CHECKPOINT = "it would start over"
     HIDDEN_FAILURE = "it has exited with code 0 despite this failure"
-    NOT_TRAINED = "no step or save was seen"
+    NOT_TRAINED = "no step or save was seen since it last started"
     TRAINING_ENDED = "its training had ended"
     NO_CHECKPOINT = "it has no checkpoint to continue from"
     UNPROTECTED = "nothing would make it continue its training"
