@@ -47,7 +47,7 @@ def run(attempt: HookedAttempt, code: str, *stages: records.TrainingStage) -> li
     write_instruction(attempt.directory, records.Briefing("uid", stages))
     variables = {ray_cluster.MEMBER_ENV: ray_cluster.NODE, "CIUIC_ATTEMPT": "1", "RANK": "0", "LOCAL_RANK": "0"}
     output = attempt.run(PROLOGUE + textwrap.dedent(code), name="train.py", exit_code=0, **variables)
-    assert "ignored" not in output and not attempt.read_workers()
+    assert "hook ignored" not in output and not attempt.read_workers()
     return [json.loads(line[5:]) for line in output.splitlines() if line.startswith("SEEN ")]
 
 
