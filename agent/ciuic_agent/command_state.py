@@ -1,4 +1,4 @@
-"""What the agent tells the runner and the reaper about a local command, and which processes belong to it.
+"""Shares the state of a local command with the runner and the reaper, and finds the processes that belong to it.
 
 The state is a file in the scratch directory, so the reaper can read it after the agent was killed.
 """

@@ -1,6 +1,6 @@
 """Runs a command on a person's machine, where it must behave as it does alone.
 
-A pod's agent ends an attempt as soon as a worker fails. Here, the command decides: a shell script goes on to its next
+A pod's agent ends an attempt as soon as a worker fails. Here, the command decides: a shell script runs its next
 line, and a launcher may restart its own workers. A failure is therefore reported only once the command has ended.
 
 Unless the user has asked for ranks, the command is also *attached*: it has the runner's input and descriptors, and

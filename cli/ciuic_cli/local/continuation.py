@@ -54,7 +54,7 @@ _RENDEZVOUS_OPTION = re.compile(
 
 @dataclass(frozen=True, kw_only=True)
 class StoredRun:
-    """What a store says about a run. Others may have written it, so it is only compared and never applied."""
+    """A store's record of a run. Others may have written it, so it is only compared and never applied."""
 
     owner: Owner
     has_checkpoints: bool

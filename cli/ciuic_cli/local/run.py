@@ -40,7 +40,7 @@ LOCK_SECONDS = 3.0
 """Views take the lock for a moment, and the agent of a killed runner keeps it until the ranks are gone."""
 KEY_BYTES = 32
 KEPT_UNNAMED_RUNS = 20
-"""Of the unnamed runs that have nothing to continue, this many keep their logs and curves."""
+"""This many unnamed runs keep their logs and curves although they have nothing to continue."""
 
 
 @dataclass(frozen=True)
