@@ -268,8 +268,10 @@ class CheckpointCoordinator:
 
     def free_hidden_files(self) -> None:
         """Free the space that the agent holds beside a script's saves, before it exits. This blocks."""
-        if self._script is not None:
-            self._script.free_hidden_files()
+        directive = self._pod.directive
+        is_complete = directive is not None and directive.is_complete
+        if self._script is not None and (is_complete or get_host(self._pod.config).frees_held_saves):
+            self._script.free_hidden_files(is_complete=is_complete)
 
     def list_missing_results(self) -> list[str]:
         """Return the paths that a script has left after its success, and that are not in the store."""

@@ -200,10 +200,14 @@ class RunMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """An export looks for the tokenizer in these paths by default. They are never compared, so the data may move."""
     pretrained_revision: str | None = None
     """The commit of the pretrained model on the Hugging Face Hub, or otherwise the digest of its config.json."""
+    adapter_revision: str | None = None
+    """The same for the adapter that the run has started from, if any. The revision above is then that of its base."""
     frozen_digest: str | None = None
     """The dtype and digest of the weights that are not trained, which every start reads from the pretrained model."""
     overrides_tokenizer: bool = False
     """Whether an export needs the tokenizer and chat template of the data instead of the pretrained model's."""
+    prompt_format: str = "Chat"
+    """The value of `training.data.promptFormat`. An export records it for `chat`."""
     stop_token: int | None = None
     """The ID of the token with which the answers in the data end."""
     export_claim: tuple[str, str] | None = None

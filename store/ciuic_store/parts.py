@@ -12,6 +12,7 @@ import bisect
 import enum
 import itertools
 import os
+import re
 import stat
 import zlib
 from collections.abc import Callable, Mapping, Sequence
@@ -34,6 +35,8 @@ MAX_LINK_STEPS = 256
 """A link is resolved through at most this many names, which also ends cycles."""
 SAMPLE_BYTES = 4096
 NO_STEP = -1
+PERMISSION_BITS = 0o777
+DEFAULT_MODE = 0o644
 NO_CHECKPOINT = "none"
 """The token of an update that precedes the first checkpoint."""
 
@@ -49,27 +52,31 @@ class FileVersion(NamedTuple):
     modified_ns: int
     link: str = ""
     """The target of a symbolic link, whose size and time are 0."""
-    is_executable: bool = False
 
 
 def read_version(path: Path | str) -> FileVersion | None:
     """Return the version of a regular file or symbolic link, or None if there is no such file."""
+    return read_version_and_mode(path)[0]
+
+
+def read_version_and_mode(path: Path | str) -> tuple[FileVersion | None, int]:
+    """Return the result of `read_version` and the permission bits, with one request to the file system.
+
+    The bits are no part of a version, because the kubelet changes them whenever it mounts a volume with `fsGroup`.
+    """
     try:
         status = os.lstat(path)
         if stat.S_ISLNK(status.st_mode):
-            return FileVersion(0, 0, str(Path(path).readlink()))
+            return FileVersion(0, 0, os.readlink(path)), DEFAULT_MODE  # noqa: PTH115 - `Path` would normalize it
     except (FileNotFoundError, NotADirectoryError):
-        return None
-    if not stat.S_ISREG(status.st_mode):
-        return None
-    return FileVersion(status.st_size, status.st_mtime_ns, is_executable=bool(status.st_mode & stat.S_IXUSR))
+        return None, DEFAULT_MODE
+    version = FileVersion(status.st_size, status.st_mtime_ns) if stat.S_ISREG(status.st_mode) else None
+    return version, status.st_mode & PERMISSION_BITS
 
 
 def apply_version(path: Path, version: FileVersion) -> None:
-    """Give a regular file the time and the mode of a version. Raises OSError on mounts that support neither."""
+    """Give a regular file the time of a version. Raises OSError on mounts that cannot set times."""
     os.utime(path, ns=(version.modified_ns, version.modified_ns))
-    if version.is_executable:
-        path.chmod(path.stat().st_mode | 0o111)
 
 
 def list_versions(directory: Path) -> dict[str, FileVersion]:
@@ -100,7 +107,8 @@ class FileRole(enum.IntEnum):
 
     OTHER = 0
     AUXILIARY = 1
-    """It was written together with the save, as a pointer is. It follows the save when that is undone."""
+    """It was written together with the save, as a pointer is. On a pod's own disk, it follows a save that is
+    undone."""
     LOG = 2
     """It grows by appending, and is stored up to its length."""
     OLDER_SAVE = 3
@@ -130,6 +138,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_
     crc32s: tuple[int, ...] = ()
     """The checksum of each block. A file of the script's own directory gets them during its upload."""
     extents: tuple[Extent, ...] = ()
+    mode: int = DEFAULT_MODE
 
     def is_start_of(self, path: Path | str, present: FileVersion | None) -> bool:
         """Return whether a file, whose version is `present`, is this one with more bytes appended."""
@@ -162,6 +171,25 @@ class SaveRecord(NamedTuple):
     """Whether retention must spare its checkpoint for as long as the framework keeps the save."""
 
 
+def list_older_numbered_saves(saves: Mapping[str, SaveRecord], count: int) -> set[str]:
+    """Return the saves that are not among the last `count` of those whose names differ only in their numbers.
+
+    `epoch-12.pt` is older than `epoch-13.pt` if an earlier checkpoint has taken it. `best.pt` is never older.
+    """
+    series: dict[str, list[str]] = {}
+    for name in saves:
+        series.setdefault(mask_numbers(name), []).append(name)
+    older: set[str] = set()
+    for names in series.values():
+        newest = sorted({saves[name].checkpoint for name in names})[-count:]
+        older.update(name for name in names if saves[name].checkpoint not in newest)
+    return older
+
+
+def mask_numbers(name: str) -> str:
+    return re.sub(r"\d+", "#", name)
+
+
 class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """The files that one pod contributes to a checkpoint.
 
@@ -180,6 +208,8 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     nodes: int
     world_size: int
     files: dict[str, FileEntry]
+    directories: dict[str, int] = {}
+    """The permission bits of each directory that is empty or has one of the files, by absolute path."""
     saves: dict[str, SaveRecord] = {}
     kept: tuple[str, ...] = ()
     """The older saves that a resume needs too."""
@@ -193,6 +223,8 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """Whether the framework named `root`. Otherwise the files follow a change of `checkpoint.directory`."""
     is_confirmed: bool = False
     """Whether the save was seen to finish. Otherwise its files had merely stopped changing."""
+    may_be_torn: bool = False
+    """Whether a failure has followed the save so soon that nothing shows whether it was finished."""
     saved_step: int | None = None
     """The real step, or a lower bound of it, if the script or its framework has reported steps."""
     observed_step: int | None = None
@@ -219,10 +251,14 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The `AgentConfig.project` in which the paths of this index are valid."""
     replaced_inputs: dict[str, str] = {}
     """For each uploaded file that the script has changed, the digest of the upload, by absolute path."""
+    deleted_inputs: dict[str, str] = {}
+    """The same for each uploaded file that the script has deleted."""
     unused: tuple[str, ...] = ()
     """The directories that must be empty again if the script starts without a save."""
     is_final: bool = False
     """Whether this is the update that was stored after the last process of its attempt had ended."""
+    final_attempt: int = 0
+    """The attempt of a final update, if all pods have agreed on its last checkpoint and its unfinished saves."""
 
     @property
     def has_directory(self) -> bool:
@@ -290,13 +326,13 @@ def decode_part(index: bytes) -> CheckpointPart:
             raise DamagedCheckpointError(f"its file index cannot be read: {error}") from error
         subject = f"the list of files at step {outline.checkpoint.step}"
         raise StoreRejectedError(describe_newer_format(subject, error)) from error
-    for name in (part.name, *part.files, *part.saves, *part.kept):
+    for name in (part.name, *part.files, *part.directories, *part.saves, *part.kept):
         if ".." in Path(name).parts:
             raise DamagedCheckpointError(f"its file {name} is outside the checkpoint")
     if any(not Path(name).parts for name in part.files):
         raise DamagedCheckpointError("one of its files has no name")
     texts = [part.root, part.name, *part.files, *part.saves, *(entry.version.link for entry in part.files.values())]
-    texts += [stage.directory or "" for stage in part.stages]
+    texts += [*part.directories, *(stage.directory or "" for stage in part.stages)]
     if any("\0" in text for text in texts) or any("/" in stage.identity for stage in part.stages):
         raise DamagedCheckpointError("its file index has an invalid name")
     return part

@@ -98,7 +98,8 @@ class Script(ProcessObserver):
             self.open_files[str(path)] = keep_open
 
     def begin_save(self, name: str) -> None:
-        self.report(open_saves=(str(self.root / name),), is_saving=True, is_saving_state=True)
+        path = str(self.root / name)
+        self.report(open_saves=(path,), is_saving=True, is_saving_state=True, written=(*self.activity.written, path))
 
     def finish_save(self, scope: Scope = Scope.FILES, *, is_declared: bool = False) -> None:
         (path,) = self.activity.open_saves
@@ -133,15 +134,19 @@ class Pod:
         self.group = _Group(job.pods)
         self.workspace = job.base / f"workspace-{slot}/workspace"
         settings: dict[str, Any] = {"store": job.store, "checkpoint_directory": str(root)}
+        if job.is_lasting:
+            settings["persistent_paths"] = (str(root.parent),)
         inputs = {}
         if job.upload_files is not None:
             self.workspace.mkdir(parents=True, exist_ok=True)
             settings["working_directory"] = str(self.workspace)
             for name, text in job.upload_files.items():
                 (self.workspace / name).write_text(text)
+                os.utime(self.workspace / name, (1, 1))  # Each pod gets an upload with the same times.
                 inputs[str(self.workspace / name)] = text
         self.config = agent_config(**settings | job.settings)
-        self.saves = create_source(self.config, job.run, job.base / "agent", group=self.group, inputs=inputs)
+        run = job.run if self.config.store else None
+        self.saves = create_source(self.config, run, job.base / "agent", group=self.group, inputs=inputs)
 
     @property
     def watcher(self) -> Watcher:
@@ -159,14 +164,16 @@ class SavingJob:
         *,
         nodes: int = 1,
         is_shared: bool = False,
+        is_lasting: bool = False,
         upload_files: dict[str, str] | None = None,
         keep: RetentionPolicy | None = None,
         **settings: Any,
     ) -> None:
         """`settings` are fields of the agent's configuration. The first attempt starts at once.
 
-        With `upload_files`, each pod has a workspace with these files.
+        With `upload_files`, each pod has a workspace with these files. A shared or lasting disk outlives its pods.
         """
+        self.is_lasting = is_lasting or is_shared
         self.upload_files = upload_files
         self.keep = keep or RetentionPolicy()
         self.base = base
@@ -254,15 +261,16 @@ class SavingJob:
     def end(self, ending: Ending = Ending.KILLED) -> None:
         for pod in self.pods:
             pod.watcher.ending = ending
-        self.wait(0.1)
+        self.wait(0.1, polls=5)
         assert self.coordinator.orders.is_final
+        for pod in self.pods:
+            pod.watcher.poll()
 
     def stop(self, ending: Ending = Ending.STOPPED) -> None:
         """End the ranks, and store the final update of each pod."""
         self.end(ending)
         for pod in self.pods:
             assert pod.saves.attempt is not None
-            pod.watcher.poll()
             pod.saves.attempt.describe_final_update()
             while pod.saves.has_final_update():
                 assert pod.saves.upload_update(lambda: True)
@@ -288,3 +296,19 @@ class SavingJob:
 
     def count_stored_bytes(self) -> int:
         return sum(self.run.list_chunks().values())
+
+
+def save_state(job: SavingJob, step: int, name: str = "last.pt", size_bytes: int = 2) -> None:
+    """Save as `torch.save` does in rank 0, and go on training."""
+    job.step(step)
+    with job.script.saving(name):
+        job.script.write(name, str(step).ljust(size_bytes))
+    job.step(step + 1)
+
+
+def list_findings(job: SavingJob) -> list[str]:
+    saves = job.pods[0].saves
+    assert saves.attempt is not None
+    saves.attempt.watcher.heard_at = float("inf")
+    saves.attempt.use = saves.attempt._describe_use(job.script)
+    return [finding.cause for finding in saves.describe_use().findings]

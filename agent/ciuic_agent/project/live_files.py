@@ -27,8 +27,11 @@ MAX_FILES = 10_000
 def _walk(root: Path) -> Iterator[Path]:
     """Yield the files below a directory. Links and other volumes are left out, because they may hold a data set."""
     for parent, directories, names in os.walk(root):
-        children = (Path(parent, name) for name in directories if not name.startswith(STATE_PREFIX))
-        directories[:] = [path.name for path in children if not is_cache(str(path)) and not path.is_mount()]
+        if parent != str(root) and is_cache(parent, names):
+            directories.clear()
+            continue
+        children = (Path(parent, name) for name in directories if not name.startswith((STATE_PREFIX, "__pycache__")))
+        directories[:] = [path.name for path in children if not path.is_mount()]
         yield from (path for name in names if not (path := Path(parent, name)).is_symlink())
 
 

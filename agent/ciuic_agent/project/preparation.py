@@ -146,6 +146,7 @@ class Project:
         if not self._digest:
             return
         self._state_dir.mkdir(parents=True, exist_ok=True)
+        (self._state_dir / ".gitignore").write_text("*\n")
         is_new = not self._marker.exists()
         if not self._snapshot.is_downloaded:
             chunks = self._repository.read_code(self._digest)

@@ -66,6 +66,13 @@ def find_default_directories(environ: Mapping[str, str]) -> dict[str, Path]:
     }
 
 
+def list_own_caches(environ: Mapping[str, str]) -> set[str]:
+    """Return the paths at which the operator or `CacheVolume` may set up a cache in a pod."""
+    from_operator = {path for _, path in environ.items() & READ_ONLY_ROOT_VARIABLES.items()} - {TMP_PATH}
+    linked = map(str, find_default_directories(environ).values()) if environ.get(CACHE_ENV) else ()
+    return from_operator.union(linked)
+
+
 class CacheVolume:
     """This pod's directories on the cache volume. Without a call of `prepare`, it makes no links."""
 

@@ -12,7 +12,8 @@ Updates store the other changes between two saves, and the directories as the la
 After a restart, `preparation.py` continues:
 
 4. `plan.py` finds each file of the selected checkpoint, and `confinement.py` checks where it may be written.
-5. `restore.py` undoes unfinished saves and writes what is missing.
+5. `restore.py` writes what is missing, and changes the files that `file_policy.py` selects. `ownership.py` has the
+   evidence for that.
 6. `resume.py` reports whether the script has loaded it.
 
 `relocation.py` translates the paths of a local run whose project is now in another directory.

@@ -10,18 +10,19 @@ from pathlib import Path
 
 from ciuic.ipc.attempt_directory import Fact, write_instruction
 from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, STATE_PREFIX, Briefing, Observations
+from ciuic.protocol.units import format_bytes
 from ciuic.protocol.variables import RESUME_ENV, build_resume_variables, needs_declared_save
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
 from ciuic_agent.ranks.unprotected_saves import UnprotectedSaves
 from ciuic_agent.saves.coordinator import SILENCE_SECONDS, Assignment, Coordinator, Orders, Proposal, WatcherEndpoint
-from ciuic_agent.saves.disk import MAX_FILES, is_awaited, move_file
+from ciuic_agent.saves.disk import MAX_FILES, is_awaited
 from ciuic_agent.saves.plan import RangeServer
 from ciuic_agent.saves.preparation import Preparation
 from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.resume import ResumeObserver
 from ciuic_agent.saves.rules import UNKNOWN_VOLUME, Offer, View
-from ciuic_agent.saves.watcher import Watcher
+from ciuic_agent.saves.watcher import LARGE_MIRROR_BYTES, Watcher
 from ciuic_agent.threads import Worker
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.agent_config import AgentConfig
@@ -43,6 +44,7 @@ HOLD_SECONDS = 3600.0
 UPDATE_SECONDS = 20.0
 MAX_NAMED_FILES = 3
 MAX_MISSED_SAVES = 5
+EXCLUDE_IT = "exclude it with --checkpoint-exclude or checkpoint.exclude."
 
 UNSHARED_VOLUME = Finding(
     "Checkpoints are lost with any pod, because the pods do not share their directory and there is no checkpoint.path.",
@@ -393,7 +395,7 @@ class Attempt:
                 with self._disk.access():
                     for path, temporary in fetched.items():
                         if not self.is_final and path in unfetched and is_awaited(path):
-                            move_file(temporary, Path(path))
+                            self.preparation.preparer.put_in_place(temporary, path)
                             self.preparation.preparer.restore_directory_times([Path(path).parent])
                         temporary.unlink(missing_ok=True)
                 return
@@ -466,8 +468,8 @@ class Attempt:
         )
 
     def list_unprotected(self) -> list[str]:
-        """Return the paths that no update can have."""
-        return [self._disk.base] if self._problem else sorted(self._disk.skipped | self._disk.unreadable)
+        """Return the paths that no update can have. A directory above the file limit only causes a warning."""
+        return [self._disk.base] if self._problem else sorted(self._disk.unreadable)
 
     def _list_findings(self, newest: ScriptCheckpoint | None) -> list[Finding]:
         """Say what is not protected."""
@@ -501,7 +503,23 @@ class Attempt:
             findings.append(Finding(cause, "Rename such files."))
         if self._disk.skipped:
             cause = f"{name_files(sorted(self._disk.skipped))} is not stored, because the limit is {MAX_FILES:,} files."
-            findings.append(Finding(cause, "Add it to checkpoint.exclude, or pack its files into archives."))
+            findings.append(Finding(cause, f"If you need it, pack its files into archives. Otherwise {EXCLUDE_IT}"))
+        if watcher.large_directory:
+            cause = (
+                f"More than {format_bytes(LARGE_MIRROR_BYTES)} besides the saves is stored for a pod, and a new pod"
+                f" must download it. The largest directory is {watcher.large_directory}."
+            )
+            findings.append(Finding(cause, f"If the script can create it again, {EXCLUDE_IT}"))
+        if watcher.unlimited_save:
+            name = watcher.unlimited_save.replace("#", "*")
+            cause = f"checkpoint.keep does not limit the files {name}, because they are not declared as checkpoints."
+            findings.append(Finding(cause, "If they are, name them in checkpoint.pattern."))
+        if (outcome := self.preparation.outcome) is not None and outcome.obstacles:
+            cause = (
+                f"The checkpoint has not replaced {name_files(outcome.obstacles)}, which the job is not known to have"
+                " written. The script finds that file instead."
+            )
+            findings.append(Finding(cause, "To use the checkpoint, move the file away and restart the job."))
         if missing := self.preparation.preparer.missing:
             cause = f"The checkpoint was restored without {name_files(missing)}, which no pod and no store has intact."
             findings.append(Finding(cause, "If the script needs these files, restart it from an older checkpoint."))

@@ -98,6 +98,8 @@ def confine_plan(
         way = path if file.entry.version.link else path.rpartition("/")[0]  # A link can take the place of a directory.
         if f"/{STATE_PREFIX}" in way:
             raise DamagedCheckpointError(f"its file {path} is in the agent's own directory")
+    inner = {path: mode for path, mode in plan.directories.items() if _is_inner_directory(path, roots)}
+    plan = dataclasses.replace(plan, directories=inner)
     if any(file.entry.version.link for file in plan.files.values()):
         return _drop_unsafe_links(plan, signer, roots)
     return plan
@@ -141,6 +143,10 @@ def _list_signed_directories(plan: RestorePlan, signer: PathSigner) -> list[str]
 
 def _list_links(part: CheckpointPart) -> list[tuple[str, str]]:
     return [(name, entry.version.link) for name, entry in part.files.items() if entry.version.link]
+
+
+def _is_inner_directory(path: str, roots: Sequence[str]) -> bool:
+    return os.path.normpath(path) == path and is_within_any(path, roots) and f"/{STATE_PREFIX}" not in path
 
 
 def _is_trusted(directory: str, trusted: Sequence[str]) -> bool:

@@ -57,12 +57,16 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The newest checkpoint that no pod has yet to upload."""
     deleted: dict[str, CheckpointId] = {}
     """The saves that the script has deleted in slot 0, and that a stored checkpoint has replaced."""
+    delayed: tuple[str, ...] = ()
+    """The declared saves that any pod is still writing."""
     written: tuple[str, ...] = ()
     unfinished: tuple[str, ...] = ()
     """These two combine the views of all pods, once the ranks have ended."""
     lacks_pod: bool = False
     """Whether a pod has left after its success. No checkpoint can be taken without it."""
     is_final: bool = False
+    is_agreed: bool = False
+    """Whether the final orders rest on the views of all pods."""
 
 
 class Proposal(msgspec.Struct, frozen=True, kw_only=True):
@@ -139,7 +143,7 @@ class Coordinator:
         self._direct(views)
         is_current = all(view.concluded == before.concluded for view in views)
         has_probed = not self.orders.root or (self.orders.probes == before.probes and None not in self.orders.volumes)
-        if is_current and has_probed:
+        if is_current and has_probed and rules.have_heard_of_delays(views):
             save = self._find_save(views)
             if save is not None:
                 proposal = self._propose(save, views)
@@ -169,8 +173,8 @@ class Coordinator:
 
     def _order_final_updates(self) -> None:
         written = tuple({path for view in self._views for path in view.written})
-        unfinished = tuple({path for view in self._views for path in view.unfinished})
-        self.orders = replace(self.orders, written=written, unfinished=unfinished, is_final=True)
+        unfinished = tuple(sorted(rules.list_unfinished(self._views)))
+        self.orders = replace(self.orders, written=written, unfinished=unfinished, is_final=True, is_agreed=True)
 
     def give_up(self) -> None:
         """Tell the pods that still answer that no checkpoint follows, because another one is gone."""
@@ -204,6 +208,7 @@ class Coordinator:
             upload=upload,
             stored=stored,
             deleted=deleted,
+            delayed=tuple(sorted(rules.list_delayed(views))),
             lacks_pod=False,
         )
 

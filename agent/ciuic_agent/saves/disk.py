@@ -2,8 +2,8 @@
 
 `checkpoint.directory` belongs to the job, and so does a stage's directory that was empty. Any other *discovered*
 directory may be a whole team's volume, so only the paths in it that the script's processes have written are ever
-listed. The *workspace* of a job with `spec.code` belongs to the job too, except for caches and other mounts. It is on
-each pod's own disk, and may contain the checkpoint directories.
+listed. The *workspace* of a job with `spec.code` belongs to the job too, except for other mounts. It is on each pod's
+own disk, and may contain the checkpoint directories.
 
 Beside each directory, the job has a hidden one:
 
@@ -11,6 +11,7 @@ Beside each directory, the job has a hidden one:
 <slot>/*.json          the pod's `Journal` and the indexes of its parts, beside the first directory only
 <slot>/<id>.probe      an empty file by which the pods find out once whether they share the volume
 moved/<attempt>/       what a restart has moved aside
+kept/<attempt>/        the same for files that the job may not have written; they are never deleted
 
 Pods never communicate through these files, and none waits for one. Only the pod that takes over a slot reads its
 journal, because nothing else tells it how a lost pod has left the volume. If the files cannot be written, the script
@@ -21,17 +22,17 @@ import fcntl
 import logging
 import math
 import os
-import re
 import shutil
 import threading
 import time
 import uuid
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 import psutil
@@ -39,12 +40,14 @@ import psutil
 from ciuic.ipc.checkpoint_directory import MAX_STAGES, STATE_PREFIX, BatchDigest
 from ciuic_agent.host import get_host
 from ciuic_agent.interpreter import get_ready_marker
+from ciuic_agent.ranks.caches import list_own_caches
+from ciuic_agent.saves.file_policy import Evidence
 from ciuic_agent.saves.patterns import find_container, find_match, is_within, is_within_any
 from ciuic_agent.saves.rules import UNKNOWN_VOLUME
 from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_store.parts import CheckpointPart, FileVersion, SaveRecord, read_version
+from ciuic_store.parts import DEFAULT_MODE, CheckpointPart, FileVersion, SaveRecord, read_version, read_version_and_mode
 from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
@@ -56,10 +59,16 @@ USAGE_SECONDS = 5.0
 """The use of a size limit is added up from the files, at most this often."""
 JOURNAL = "journal.json"
 _FICLONE = 0x40049409
-_PROCESS_FILES = re.compile(r".*\.(lock|pid)$|\.nfs|\.fuse_hidden")
-"""Restoring one of these could keep the script from starting."""
-_CACHES = re.compile(r"__pycache__|\.(cache|git|triton|venv|.*_cache)|.*\.egg-info")
-_CACHE_TAGS = ("CACHEDIR.TAG", "pyvenv.cfg")
+_TEMPORARY_PREFIXES = (".nfs", ".fuse_hidden")
+"""A file system gives these names to deleted files that are still open."""
+_CACHE_TAG = "CACHEDIR.TAG"
+_CACHE_SIGNATURE = b"Signature: 8a477f597d28d172789f06886806bc55"
+"""See https://bford.info/cachedir/."""
+
+
+class FileRecord(NamedTuple):
+    version: FileVersion
+    evidence: Evidence
 
 
 class Journal(msgspec.Struct, kw_only=True):
@@ -82,12 +91,16 @@ class Journal(msgspec.Struct, kw_only=True):
     unfetched: set[str] = set()
     """The files of a framework's older saves that only the store has so far."""
     torn: set[str] = set()
-    """The files that are being written."""
+    """The saves that the hook is inside."""
     unfinished: set[str] = set()
-    """Those files, and the saves that are being written."""
+    """Those saves, and the others that are provably unfinished if the attempt ends now."""
     has_unfinished_save: bool = False
-    left: dict[str, FileVersion] | None = None
-    """The files below the unfinished paths once the last process has ended. Only a person changes them after that."""
+    files: dict[str, FileRecord] = {}
+    """The files that a restart might undo, as of the last scan. See `ownership.py`."""
+    has_ended: bool = False
+    """Whether that scan has followed the end of the last process."""
+    final_attempt: int = 0
+    """See `CheckpointPart.final_attempt`. It is 0 while the script runs."""
     unused: set[str] = set()
     """The directories that must be empty again if the script starts without a save."""
     copies: dict[str, FileVersion] = {}
@@ -103,12 +116,36 @@ class Journal(msgspec.Struct, kw_only=True):
         return tuple(batch for batch in self.batches.get(part.checkpoint.attempt, ()) if batch.step == step)
 
 
+@dataclass
+class _Listing:
+    files: dict[str, FileVersion] = field(default_factory=dict)
+    modes: dict[str, int] = field(default_factory=dict)
+    directories: dict[str, int] = field(default_factory=dict)
+
+    def add_file(self, path: str) -> bool:
+        """Add a path if it is a regular file or a link, and return whether it is."""
+        version, mode = read_version_and_mode(path)
+        if version is None:
+            return False
+        self.files[path] = version
+        if mode != DEFAULT_MODE:
+            self.modes[path] = mode
+        return True
+
+    def update(self, other: "_Listing") -> None:
+        self.files |= other.files
+        self.modes |= other.modes
+        self.directories |= other.directories
+
+
 class Disk:
     """All methods block and may raise OSError. Use them within `access`."""
 
     def __init__(self, config: AgentConfig, slot: int, inputs: Mapping[str, str]) -> None:
         """`inputs` has the digest of each uploaded file in the workspace."""
         self.inputs = inputs
+        self._input_count = 0
+        self._input_directories: set[str] = set()
         self.workspace = os.path.realpath(config.working_directory) if config.working_directory else ""
         self._mounts = {mount.mountpoint for mount in psutil.disk_partitions(all=True)} if self.workspace else set()
         self._config = config
@@ -119,13 +156,20 @@ class Disk:
         run = f"{config.store.bucket}/{config.store.prefix}" if config.store else config.job_uid
         self.journal = Journal(run=config.project or run, started_ns=time.time_ns())
         self._stored_journal = b""
+        self.journal_ns = 0
+        """The time of the journal's last change. That of a lost pod is from the clock of the file system."""
         self.home = self.root = ""
         """The first directory, and the one in which the script saves now."""
         self.owned: set[str] = set()
-        """The files that earlier attempts have written."""
+        """The files that have changed during earlier attempts. On a disk that outlives the pod, that is no evidence."""
+        self.modes: dict[str, int] = {}
+        self.directories: dict[str, int] = {}
+        """These two have the permission bits from the last `list_files`. Files with DEFAULT_MODE are left out."""
         self.unreadable: set[str] = set()
         self.skipped: set[str] = set()
         """The directories that are not protected, because they have too many files."""
+        self._caches = list_own_caches(os.environ)
+        self._hidden: set[Path] = set()
         self._probes: dict[str, str] = {}
         self._volume: tuple[Sequence[str], int] = ((), slot)
         self._measured_at = -math.inf
@@ -168,9 +212,11 @@ class Disk:
 
     def load_journal(self, job_uid: str) -> None:
         """Continue the journal of this slot's previous pod, if it is on the volume and belongs to the same run."""
-        journal = read_record(find_state_dir(self.home or self.workspace, job_uid) / str(self.slot) / JOURNAL, Journal)
+        record = find_state_dir(self.home or self.workspace, job_uid) / str(self.slot) / JOURNAL
+        journal = read_record(record, Journal)
         if journal is None or journal.run != self.journal.run:
             return
+        self.journal_ns = record.stat().st_mtime_ns
         roots = self.journal.roots  # A watcher may already refer to this mapping.
         roots.update(journal.roots)
         journal.roots = roots
@@ -185,8 +231,22 @@ class Disk:
 
     def store_journal(self) -> None:
         data = msgspec.json.encode(self.journal)
-        if self.base and data != self._stored_journal and self.write_record(JOURNAL, data):
-            self._stored_journal = data
+        if self.base and data != self._stored_journal:
+            self.journal_ns = time.time_ns()
+            if self.write_record(JOURNAL, data):
+                self._stored_journal = data
+        for state in self._list_state_dirs() - self._hidden:
+            with suppress(OSError):  # It may not exist yet.
+                state.with_name(".gitignore").write_text("*\n")
+                self._hidden.add(state)
+
+    def _list_state_dirs(self) -> set[Path]:
+        return {find_state_dir(root, self._config.job_uid) for root in self.list_roots()}
+
+    def remove_state(self) -> None:
+        """Delete the hidden files of a job that has completed."""
+        for state in self._list_state_dirs():
+            remove_state_dir(state, "[0-9]*", "moved")
 
     def write_record(self, name: str, data: bytes) -> bool:
         """Write a file for this slot's next pod, and return whether that has worked."""
@@ -207,7 +267,8 @@ class Disk:
 
     def is_empty(self, directory: str, since_ns: float = math.inf) -> bool:
         with suppress(OSError):
-            return all(version.modified_ns >= since_ns for version in self._walk(directory, directory).values())
+            files = self._walk(directory, directory).files  # It may not be a root yet.
+            return all(version.modified_ns >= since_ns for version in files.values())
         return False
 
     def _find_directory(self, path: str) -> str | None:
@@ -221,7 +282,8 @@ class Disk:
         return next((root for root in self.list_roots() if is_within(path, root)), None)
 
     def is_persistent(self, path: str) -> bool:
-        return any(map(Path(path).is_relative_to, self._config.persistent_paths))
+        """Return whether a path is on a disk that outlives the pod."""
+        return any(is_within(path, mount.rstrip("/")) for mount in self._config.persistent_paths)
 
     def is_apart(self, path: str) -> bool:
         """Return whether a path is in the workspace, and that is on another disk than the checkpoint directory.
@@ -271,54 +333,64 @@ class Disk:
         tops = [root for root, is_whole in self.journal.roots.items() if is_whole]
         if self.workspace and not is_within_any(self.workspace, tops):
             tops.append(self.workspace)
-        return self.list_below(*tops, *self.journal.written)
+        listing = self._list(*tops, *self.journal.written)
+        self.modes = listing.modes
+        self.directories = listing.directories
+        return listing.files
 
     def list_below(self, *tops: str) -> dict[str, FileVersion]:
-        files: dict[str, FileVersion] = {}
+        return self._list(*tops).files
+
+    def _list(self, *tops: str) -> _Listing:
+        listing = _Listing()
         for top in tops:
             root = self.find_root(top)
-            if root is None or (top != root and self._is_excluded(root, top)):
-                continue
-            if version := read_version(top):
-                files[top] = version
-            else:
-                files |= self._walk(root, top)
-        return files
+            if root is not None and (top == root or not self._is_excluded(root, top)) and not listing.add_file(top):
+                listing.update(self._walk(root, top))
+        return listing
 
-    def _walk(self, root: str, top: str) -> dict[str, FileVersion]:
+    def _walk(self, root: str, top: str) -> _Listing:
         """List a directory. If it has too many files, give up on the subdirectory that has most of them."""
-        files = {}
+        listing = _Listing()
         pending = [top]
         counts: dict[str, int] = {}
         total = 0
         while pending:
             parent = pending.pop()
             entries = _list_directory(parent)
+            if entries is None or (parent != root and is_cache(parent, {entry.name for entry in entries})):
+                continue
             counts[parent] = len(entries)
             total += len(entries)
             if total > MAX_FILES:
-                self.skipped.add(_find_crowded_directory(top, counts))
+                crowded = find_largest_directory(top, counts)
+                if crowded == top:
+                    raise OSError(f"{top} has more than {MAX_FILES:,} files; list most of them in checkpoint.exclude")
+                self.skipped.add(crowded)
                 return self._walk(root, top)
+            if parent != root:
+                listing.directories[parent] = read_version_and_mode(parent)[1]
             for entry in entries:
                 if self._is_excluded(root, entry.path) or entry.path in self.skipped:
                     continue
-                if root == self.workspace and self._is_foreign_to_workspace(entry):
+                if root == self.workspace and self._is_foreign_to_workspace(entry.path):
                     continue
                 if entry.is_dir(follow_symlinks=False):
                     pending.append(entry.path)
-                elif not _PROCESS_FILES.match(entry.name) and (version := read_version(entry.path)):
-                    files[entry.path] = version
-        return files
+                else:
+                    listing.add_file(entry.path)
+        return listing
 
-    def _is_foreign_to_workspace(self, entry: os.DirEntry[str]) -> bool:
+    def _is_foreign_to_workspace(self, path: str) -> bool:
         """A checkpoint directory in the workspace is listed on its own."""
-        if entry.path in self._mounts:
-            return True
-        return entry.is_dir(follow_symlinks=False) and (self.journal.roots.get(entry.path) or is_cache(entry.path))
+        return path in self._mounts or self.journal.roots.get(path, False)
 
     def _is_excluded(self, root: str, path: str) -> bool:
-        name = path.rpartition("/")[2]
-        if name.startswith(STATE_PREFIX) or name == "__pycache__" or path == SCRATCH_PATH:
+        parent, _, name = path.rpartition("/")
+        if name.startswith((STATE_PREFIX, *_TEMPORARY_PREFIXES)) or path == SCRATCH_PATH or path in self._caches:
+            return True
+        # All uploaded files have the same time, so Python would take old bytecode for that of an edited file.
+        if name == "__pycache__" and parent in self._list_input_directories():
             return True
         patterns = self._config.excluded_paths
         if patterns and find_match(path.removeprefix(f"{root}/"), patterns) is not None:
@@ -329,6 +401,12 @@ class Disk:
         if printable != path and len(self.unreadable) < MAX_WRITTEN:  # An index can only hold UTF-8.
             self.unreadable.add(printable)
         return printable != path
+
+    def _list_input_directories(self) -> set[str]:
+        if len(self.inputs) != self._input_count:  # The project fills them in later.
+            self._input_count = len(self.inputs)
+            self._input_directories = {path.rpartition("/")[0] for path in self.inputs}
+        return self._input_directories
 
     # --- Sharing ---
 
@@ -406,31 +484,56 @@ def is_awaited(path: str) -> bool:
     return not os.path.lexists(path) and Path(path).parent.is_dir()
 
 
-def is_cache(directory: str) -> bool:
-    """Return whether a directory has what a program can create again, such as `.cache` or a virtual environment."""
-    if _CACHES.fullmatch(directory.rpartition("/")[2]):
-        return True
-    return any(os.path.lexists(f"{directory}/{tag}") for tag in _CACHE_TAGS)
+def remove_state_dir(state: Path, *patterns: str) -> None:
+    """Delete some parts of a job's hidden directory, and then what holds nothing else."""
+    for pattern in patterns:
+        for path in list(state.glob(pattern)):
+            shutil.rmtree(path, ignore_errors=True)
+    with suppress(OSError):
+        state.rmdir()
+    with suppress(OSError):
+        if [path.name for path in state.parent.iterdir()] == [".gitignore"]:
+            state.with_name(".gitignore").unlink()
+        state.parent.rmdir()
 
 
-def _list_directory(directory: str) -> list[os.DirEntry[str]]:
+def is_cache(directory: str, names: Container[str]) -> bool:
+    """Return whether a directory with these entries has the standard tag of a cache.
+
+    uv and virtualenv also tag their environments, which a script does not create again by itself.
+    """
+    if _CACHE_TAG not in names or "pyvenv.cfg" in names:
+        return False
+    tag = Path(directory, _CACHE_TAG)
+    with suppress(OSError):
+        if tag.is_file():
+            with tag.open("rb") as file:
+                return file.read(len(_CACHE_SIGNATURE)) == _CACHE_SIGNATURE
+    return False
+
+
+def _list_directory(directory: str) -> list[os.DirEntry[str]] | None:
     """Any other error is raised, because an I/O error must not look like a deletion."""
     with suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(directory) as entries:
         return list(islice(entries, MAX_FILES + 1))
-    return []
+    return None
 
 
-def _find_crowded_directory(top: str, counts: Mapping[str, int]) -> str:
-    """Return the innermost directory below `top` with more than half of the entries. Raises OSError without one."""
+def find_largest_directory(top: str, amounts: Mapping[str, int]) -> str:
+    """Return where most files or bytes below `top` are. `amounts` has those that are directly in each directory.
+
+    This is the largest subdirectory, or one within it that has more than half of that. It is `top` if none is larger.
+    """
     totals = Counter[str]()
-    for directory, count in counts.items():
+    for directory, amount in amounts.items():
         while directory != top:
-            totals[directory] += count
+            totals[directory] += amount
             directory = directory.rpartition("/")[0]
-    crowded = [directory for directory, count in totals.items() if 2 * count > sum(counts.values())]
-    if not crowded:
-        raise OSError(f"{top} has more than {MAX_FILES:,} files; list most of them in checkpoint.exclude")
-    return max(crowded, key=len)
+    if not totals or max(totals.values()) <= amounts.get(top, 0):
+        return top
+    largest = max(totals, key=lambda directory: (totals[directory], -len(directory)))
+    inner = [path for path, total in totals.items() if is_within(path, largest) and 2 * total > totals[largest]]
+    return max(inner, key=len)
 
 
 def _may_cache_listings(root: str) -> bool:

@@ -7,6 +7,7 @@ from fnmatch import fnmatchcase
 from ciuic.hook.adapters import ADAPTERS, pytorch
 
 DEFAULT_MARKER = ".complete"
+_POINTER_FILES = re.compile("|".join(adapter.pointer_files for adapter in ADAPTERS if adapter.pointer_files))
 
 
 def find_match(relative_path: str, patterns: Iterable[str]) -> str | None:
@@ -33,7 +34,19 @@ def is_within_any(path: str, directories: Iterable[str]) -> bool:
 
 def is_pointer(path: str) -> bool:
     """Return whether a file only names the newest checkpoint."""
-    return any(adapter.pointer_files and re.search(adapter.pointer_files, path) for adapter in ADAPTERS)
+    return _POINTER_FILES.search(path) is not None
+
+
+def is_lock_file(path: str) -> bool:
+    """Return whether a file may only say that a process is running. A copy from that time could block the next one."""
+    return path.endswith((".lock", ".pid"))
+
+
+def find_database(path: str) -> str | None:
+    """Return the database to which SQLite would apply a file. It does not check that the two belong together."""
+    if path.endswith(("-wal", "-shm", "-journal")):
+        return path.rpartition("-")[0]
+    return None
 
 
 def is_private(path: str) -> bool:
@@ -60,6 +73,15 @@ def find_container(path: str, candidates: Container[str]) -> str | None:
     while path and path not in candidates:
         path = path.rpartition("/")[0]
     return path or None
+
+
+def list_ancestors(paths: Iterable[str]) -> set[str]:
+    """Return the directories above some absolute paths, except `/`."""
+    ancestors: set[str] = set()
+    for path in paths:
+        while (path := path.rpartition("/")[0]) and path not in ancestors:
+            ancestors.add(path)
+    return ancestors
 
 
 class Declarations:

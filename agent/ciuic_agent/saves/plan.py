@@ -11,7 +11,7 @@ A plan has the paths that the store has named. It must pass `confinement.confine
 import os
 import shutil
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
@@ -25,6 +25,8 @@ from ciuic.protocol.units import format_bytes
 from ciuic_agent.saves.disk import copy_file
 from ciuic_agent.saves.patterns import (
     find_container,
+    find_database,
+    is_lock_file,
     is_private,
     is_read_by_range,
     is_read_on_demand,
@@ -74,6 +76,8 @@ class RestorePlan:
     stages: tuple[TrainingStage, ...]
     files: Mapping[str, RestoredFile]
     saves: Mapping[str, SaveRecord]
+    directories: Mapping[str, int]
+    """The mode of each directory that this pod's volume or pod 0 had."""
     workspace: str = ""
     has_deleted_save: bool = False
     """Whether an update shows that the script has deleted its save without a successor."""
@@ -160,6 +164,21 @@ class RestorePlan:
                 del files[path]
         return replace(self, files=files)
 
+    def separate_databases(self, written: Container[str]) -> "RestorePlan":
+        """Leave out the journals of other pods' databases, unless this pod gets the database too.
+
+        `written` are the files that the script has written on this disk. The checkpoint may lack them.
+        """
+        files = dict(self.files)
+        for path, file in self.files.items():
+            database = None if file.is_own else find_database(path)
+            if database is None or database not in self.files:
+                continue
+            has_same_origin = self.files[database].slot in (file.slot, *self.parts[file.slot].slots)
+            if database in written or not has_same_origin:
+                del files[path]
+        return replace(self, files=files)
+
     def build_on(self, base: "RestorePlan | None") -> "RestorePlan":
         """Return an automatic save with the checkpoints of the earlier stages, which are part of the script's own
         checkpoint."""
@@ -217,13 +236,17 @@ def build_plan(
     root = root or _choose_root(config, own_part.root if own_part.has_directory else first.root, first)
 
     files: dict[str, RestoredFile] = {}
+    directories: dict[str, int] = {}
     for writer, part in sorted(parts.items(), key=lambda item: (volume.isdisjoint(item[1].slots), item[0])):
         is_on_volume = not volume.isdisjoint(part.slots) if has_same_topology else 0 in volume
         older = {name: save for name, save in part.saves.items() if save.kind >= SaveKind.DECLARED}
+        if is_on_volume or writer == 0:
+            directories = _relocate_directories(part, root, with_saves=is_on_volume) | directories
         for name, entry in part.files.items():
             is_outside = has_same_topology and _is_outside_directories(part, name)
             is_own = writer == slot if is_outside else is_on_volume
-            if not is_own and ((is_outside and writer != 0) or _is_in_older_save(part, older, name)):
+            is_only_for_writer = (is_outside and writer != 0) or is_lock_file(name)
+            if not is_own and (is_only_for_writer or _is_in_older_save(part, older, name)):
                 continue
             is_foreign = has_same_topology and not is_own and not entry.version.link
             is_remote = is_foreign and _can_fetch_later(config, first, name)
@@ -250,8 +273,19 @@ def build_plan(
         stages=stages,
         files=files,
         saves=saves,
+        directories=directories,
         workspace=first.workspace if config.working_directory else "",
     )
+
+
+def _relocate_directories(part: CheckpointPart, root: str, *, with_saves: bool) -> dict[str, int]:
+    """Return the directories of a part below `root`. Those of another pod's saves come only with their files."""
+    saves = set() if with_saves else {part.get_path(name) for name in part.saves}
+    directories = {}
+    for path, mode in part.directories.items():
+        if find_container(path, saves) is None:
+            directories[root + path.removeprefix(part.root) if is_within(path, part.root) else path] = mode
+    return directories
 
 
 def _is_outside_directories(part: CheckpointPart, name: str) -> bool:

@@ -2,7 +2,8 @@
 
 1. All pods are ready to serve their parts.
 2. Each reads the indexes, opens the directories, and tells the others how it was left.
-3. Each looks for the others' probes, and all learn who shares a volume.
+3. Each looks for the others' probes, and all learn who shares a volume. Unless a disk was lost, the pods on other disks
+   fetch what has changed in pod 0 since the checkpoint.
 4. The first pod of each volume undoes saves. All pods on it then write their share of the files, and wait for each
    other.
 
@@ -35,11 +36,11 @@ from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
 from ciuic_agent.saves import rules
 from ciuic_agent.saves.confinement import PathSigner, confine_plan, keep_existing_files
 from ciuic_agent.saves.disk import Disk
-from ciuic_agent.saves.patterns import Declarations, is_pointer, is_within_any
+from ciuic_agent.saves.patterns import Declarations, find_container, is_pointer, is_within_any, list_ancestors
 from ciuic_agent.saves.plan import RestorePlan, build_plan, open_stored, place_files
 from ciuic_agent.saves.relocation import relocate_stored
-from ciuic_agent.saves.restore import Outcome, Preparer, describe_leftovers
-from ciuic_agent.saves.staging import StagingArea
+from ciuic_agent.saves.restore import Leftovers, Outcome, Preparer, describe_leftovers
+from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Finding
@@ -157,6 +158,13 @@ class Preparation:
         plan = self._open_directories(fetcher)
         declarations = Declarations(self._config.checkpoint_pattern, self._config.completion_marker, disk.journal.roots)
         own = describe_leftovers(disk, declarations, self.directive, plan.checkpoint if plan else None)
+        fetcher = plan.fetcher if plan else Fetcher()
+        updates = {}
+        if not own.has_survived and not keeps_files:
+            updates = self._read_updates([slot], plan.part if plan else None, fetcher)
+            own = replace(own, final_attempt=updates[slot].final_attempt if updates else 0)
+        if (final := self.staging.final_update) is not None and plan is not None:
+            own = replace(own, serves_final_update=final.part.token == plan.part.token)
         if self._config.nodes > 1:
             own = replace(own, probe=disk.create_probe())
         pods = self._gather("leftovers", own) or [own]
@@ -164,9 +172,16 @@ class Preparation:
         volumes = self._gather("volumes", disk.find_volume(probes) if disk.root and len(pods) > 1 else slot)
         members = rules.list_members(volumes, slot) if volumes else (slot,)
         neighbors = [pods[member] for member in members] if volumes else [own]
+        final_attempts = {pod.final_attempt for pod in pods}
+        has_final_files = len(pods) == self._config.nodes and len(final_attempts) == 1 and final_attempts != {0}
+        has_lost_other_disk = len(members) < self._config.nodes and not has_final_files
+        has_survived = any(pod.has_survived for pod in neighbors)
 
         if not keeps_files:
-            plan = self._add_updates(plan, members, has_survived=any(pod.has_survived for pod in neighbors))
+            updates = self._collect_updates(
+                plan, fetcher, updates, members, pods[0] if has_final_files else None, has_survived=has_survived
+            )
+            plan = self._add_updates(plan, fetcher, updates, members, has_survived, has_lost_other_disk)
         is_unloaded = automatic is not None and len(automatic.stages) == 1 and not self._config.resume_args
         if plan is not None and is_unloaded:
             plan = plan.skip_foreign_state()
@@ -175,19 +190,25 @@ class Preparation:
             dict.fromkeys(mark for item in (*pods, *(plan.parts.values() if plan else ())) for mark in item.marks)
         )
 
+        if has_final_files and pods[0].serves_final_update:
+            self._fetch_from_first_pod(members)
+
         if keeps_files or not disk.base or slot != members[0]:
             self.outcome = Outcome()
         elif not volumes or rules.UNKNOWN_VOLUME in volumes:
             self.outcome = self.preparer.list_missing()
         elif self.outcome is None:
-            self.outcome = self.preparer.undo(neighbors, has_other_disks=len(members) < self._config.nodes)
+            self.outcome = self.preparer.undo(
+                neighbors, has_lost_other_disk=has_lost_other_disk, has_first_pod=0 in members
+            )
         self.outcome = (self._gather("undone", self.outcome, members) or [self.outcome])[0]
         self.deferred = []
         if plan is not None:
-            self._write_share(plan, self.outcome, members, may_defer=may_defer and is_unloaded and len(members) == 1)
+            may_defer = may_defer and is_unloaded and len(members) == 1
+            self._write_share(plan, self.outcome, members, may_defer=may_defer, has_survived=has_survived)
         self._gather("written", True, members)
         if not keeps_files:
-            self.preparer.finish(neighbors)
+            self.preparer.finish(neighbors, self.outcome, own.final_attempt)
         disk.journal.marks = self.marks
 
     def _gather(
@@ -264,29 +285,72 @@ class Preparation:
             self.disk.open(directory, is_stage=directory in stage_directories)
         self.disk.add_written([*plan.saves, *plan.files])
 
-    def _add_updates(
-        self, plan: RestorePlan | None, members: tuple[int, ...], *, has_survived: bool
-    ) -> RestorePlan | None:
-        """Plan the restore for all pods on the volume. A new disk also gets what was stored since the checkpoint."""
-        disk = self.disk
-        slot = self.directive.slot
-        parts = plan.parts if plan else {}
-        fetcher = plan.fetcher if plan else Fetcher()
+    def _collect_updates(
+        self,
+        plan: RestorePlan | None,
+        fetcher: Fetcher,
+        own: dict[int, CheckpointPart],
+        members: tuple[int, ...],
+        first_pod: Leftovers | None,
+        *,
+        has_survived: bool,
+    ) -> dict[int, CheckpointPart]:
+        """Return the updates that this pod needs by slot. `first_pod` is None unless all pods have their final files.
+
+        A new disk needs those of its pods and of pod 0. One that has survived needs that of pod 0 for its copies.
+        """
         slots = set()
         if not has_survived:
             slots = {0, *members}
-        elif disk.workspace and not disk.restored_marker.exists():
-            slots = {0, slot}
-        updates = self._read_updates(sorted(slots), plan.part if plan else None, fetcher)
+        elif self.disk.workspace and not self.disk.restored_marker.exists():
+            slots = {0, self.directive.slot}
+        updates = {slot: own[slot] for slot in slots & own.keys()}
+        if plan is not None and first_pod is not None and 0 not in members:
+            if first_pod.serves_final_update:
+                holders = {0: self._listeners.get(0)}
+                location = self._connect(FINAL_UPDATE, holders).locate(0)
+                fetcher.add_update(0, location)
+                updates[0] = replace(location.part, checkpoint=plan.part.checkpoint)
+            elif first_pod.has_survived:  # Nothing has changed since the checkpoint.
+                slots.discard(0)
+            else:
+                slots.add(0)
+        return updates | self._read_updates(sorted(slots - updates.keys()), plan.part if plan else None, fetcher)
+
+    def _fetch_from_first_pod(self, members: tuple[int, ...]) -> None:
+        """Fetch what only the final update of pod 0 has. Its script must not start and change those files meanwhile."""
+        if self.plan is not None and 0 not in members and self.directive.slot == members[0]:
+            self.preparer.fetch_changed_copies()
+        self._gather("copied", True)
+
+    def _add_updates(
+        self,
+        plan: RestorePlan | None,
+        fetcher: Fetcher,
+        updates: dict[int, CheckpointPart],
+        members: tuple[int, ...],
+        has_survived: bool,
+        has_lost_disk: bool,
+    ) -> RestorePlan | None:
+        """Plan the restore for all pods on the volume, with what was stored since the checkpoint."""
+        disk = self.disk
+        slot = self.directive.slot
+        parts = plan.parts if plan else {}
         if not parts and not updates:
             return None
         for writer, update in updates.items():
-            updates[writer] = self._merge_update(update, parts.get(writer), has_survived=has_survived)
+            is_kept = has_survived and (writer in members or has_lost_disk)
+            updates[writer] = self._merge_update(update, parts.get(writer), is_kept=is_kept, goes_back=has_lost_disk)
         if plan is None or updates or len(members) > 1:
             plan = self.confine(build_plan(self._config, fetcher, parts, slot, members=members, updates=updates))
             self._watch(plan)
-        saved = [name for part in parts.values() for name, entry in part.files.items() if entry.role is FileRole.SAVE]
-        has_deleted_save = bool(saved) and not any(name in part.files for part in plan.parts.values() for name in saved)
+        first_volume = parts.keys() & parts[0].slots if parts else ()
+        saved = [
+            name for slot in first_volume for name, item in parts[slot].files.items() if item.role is FileRole.SAVE
+        ]
+        remaining = (plan.parts[slot].files for slot in first_volume)
+        has_deleted_save = bool(saved) and not any(name in files for files in remaining for name in saved)
+        plan = plan.separate_databases(disk.owned - disk.journal.copies.keys())
         return dataclasses.replace(plan, has_deleted_save=has_deleted_save).yield_to_upload(disk.inputs)
 
     def _read_updates(
@@ -313,32 +377,45 @@ class Preparation:
         return updates
 
     def _merge_update(
-        self, update: CheckpointPart, saved: CheckpointPart | None, *, has_survived: bool
+        self, update: CheckpointPart, saved: CheckpointPart | None, *, is_kept: bool, goes_back: bool
     ) -> CheckpointPart:
-        """Return the files that a new disk gets from a pod's update and from its part of the checkpoint.
+        """Return the files that a disk gets from a pod's update and from its part of the checkpoint.
 
         These are those of the update, unless the save must be exactly that of the checkpoint. An adapter loads it by
-        its name, and the pods that have kept their disks go back to it.
+        its name, and all pods go back to it after the loss of a disk. With `is_kept`, only the workspace is new.
         """
         files = dict(update.files)
         if saved is None:
             files = {name: files[name] for name in files if not is_within_any(update.get_path(name), update.unused)}
-        elif has_survived:
+        elif is_kept:
             files = {name: files[name] for name in files if self.disk.is_apart(update.get_path(name))}
             files |= {
                 name: entry for name, entry in saved.files.items() if not self.disk.is_apart(saved.get_path(name))
             }
-        elif saved.stages or len(saved.slots) < saved.nodes:
+        elif saved.stages or goes_back:
             for name, entry in saved.files.items():
                 is_present = name in files and (entry.role.is_saved or is_pointer(name))
-                if entry.role is FileRole.SAVE or is_present:
+                is_log = name in files and files[name].role is FileRole.LOG
+                if (entry.role is FileRole.SAVE or is_present) and not is_log:
                     files[name] = entry
         return replace(update, files=files)
 
-    def _write_share(self, plan: RestorePlan, outcome: Outcome, members: tuple[int, ...], *, may_defer: bool) -> None:
+    def _write_share(
+        self, plan: RestorePlan, outcome: Outcome, members: tuple[int, ...], *, may_defer: bool, has_survived: bool
+    ) -> None:
         """Write the outdated files of this pod's own part, and a share of those whose pod is on another volume."""
         slot = self.directive.slot
-        share = self.preparer.list_lost_workspace()
+        disk = self.disk
+        directories = {}
+        for path, mode in plan.directories.items():
+            if disk.is_apart(path):
+                is_needed = self.preparer.has_new_workspace
+            else:
+                is_needed = slot == members[0] and not has_survived and not outcome.obstacles
+            if is_needed:
+                directories[path] = mode
+        share, replaced = self.preparer.prepare_new_workspace()
+        replaced |= {disk.expand(name): move for name, move in outcome.replaced.items()}
         for path in filter(plan.files.__contains__, map(self.disk.expand, outcome.outdated)):
             writer = plan.files[path].slot
             if slot != (writer if writer in members else members[writer % len(members)]):
@@ -351,7 +428,11 @@ class Preparation:
                     self.deferred.append(path)
             else:
                 share.append(path)
-        self.preparer.write(share)
+        if has_survived and 0 not in members:  # A script may expect the directories beside the files of pod 0.
+            beside = list_ancestors(path for path in share if not os.path.lexists(path.rpartition("/")[0]))
+            new = {directory for directory in beside if not os.path.lexists(directory)}
+            directories |= {path: mode for path, mode in plan.directories.items() if find_container(path, new)}
+        self.preparer.write(share, replaced, directories)
 
         # With its part, this pod needs no store for the next restart.
         part = plan.parts.get(slot)

@@ -47,6 +47,8 @@ class Activity:
     is_saving_state: bool = False
     is_saving: bool = False
     """Whether a process is inside a save of the training state, and is not waiting for the agent."""
+    background_step: int | None = None
+    """The step at which the oldest of these saves began, if all are written in the background."""
     saves: tuple[Save, ...] = ()
     """The last save of each process."""
     digests: tuple[tuple[Save, Digest], ...] = ()
@@ -188,6 +190,10 @@ class ProcessObserver:
         reporting = [record for record in latest if record.reports_saves]
         is_stage_running = any(record.stage_is_running for record in latest)
         has_own_loop = not is_stage_running and self._has_own_loop([save for save, _ in saves])
+        saving = [
+            record.checkpoints for record in running if record.checkpoints.is_saving_state and record not in waiting
+        ]
+        background_steps = [origin + item.background_step for item in saving if item.background_step is not None]
         return Activity(
             steps=tuple(origin + progress.step for progress in stepped),
             has_explicit_steps=Source.EXPLICIT in sources,
@@ -195,7 +201,8 @@ class ProcessObserver:
             is_starting=not stepped and self._count_forward_passes() == 1,  # Importing PyTorch sets the counter to 1.
             open_saves=tuple(path for record in running for path in record.checkpoints.open_saves),
             is_saving_state=any(record.checkpoints.is_saving_state for record in running),
-            is_saving=any(record.checkpoints.is_saving_state and record not in waiting for record in running),
+            is_saving=bool(saving),
+            background_step=min(background_steps, default=None) if len(background_steps) == len(saving) else None,
             saves=tuple(save for save, _ in saves),
             digests=tuple((save, digest) for save, digest in saves if digest),
             batches=tuple(replace(batch, step=origin + batch.step) for batch in batches),

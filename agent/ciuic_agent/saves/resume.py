@@ -127,6 +127,7 @@ class ResumeObserver:
         return ResumeEvidence(
             checkpoint=plan.part.checkpoint,
             is_confirmed=plan.part.is_confirmed,
+            may_be_torn=plan.part.may_be_torn,
             was_read=_judge_reads(worst, has_loaded=has_loaded),
             unloaded_ranks=self._list_unloaded_ranks(processes),
             saved_step=plan.part.saved_step,

@@ -12,6 +12,8 @@ The first row that applies decides:
 Without steps, a quiet period takes the place of the later step. Once all ranks have ended, in whatever way, every save
 is complete unless it is provably unfinished. A loop that is killed between `last.pt` and `best.pt` therefore keeps its
 new `last.pt`, as it would on a volume.
+
+Matches of the pattern that first appeared at different steps are different saves, so an open file delays only its own.
 """
 
 import enum
@@ -57,6 +59,21 @@ class Changes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the pod has no files or no marker now, although it had them in the previous save."""
 
 
+class DeclaredSave(msgspec.Struct, frozen=True):
+    """The matches of the pattern that first appeared in one pod at the same step, and are in no checkpoint yet."""
+
+    names: tuple[str, ...]
+    earliest_step: int
+    latest_step: int
+    """The steps before and after the scan that has found them."""
+    is_open: bool
+
+    def may_be_part_of(self, other: "DeclaredSave") -> bool:
+        """Return whether this and the save of another pod may be one. The pods do not scan at the same moments."""
+        is_simultaneous = self.earliest_step <= other.latest_step and other.earliest_step <= self.latest_step
+        return is_simultaneous or not set(self.names).isdisjoint(other.names)
+
+
 class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state of one pod. Paths are relative to its root, and steps are the job's."""
 
@@ -73,8 +90,11 @@ class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ending: Ending | None = None
     is_saving: bool = False
     """Whether a process is writing a reported save, or was killed in one."""
-    is_torn: bool = False
-    """Whether a file of a declared or observed save was open for writing at a kill."""
+    background_step: int | None = None
+    """The step at which that save began, if it is written in the background."""
+    declared: tuple[DeclaredSave, ...] = ()
+    delayed: tuple[str, ...] = ()
+    """The names among them that `changes` leaves out, because the orders say that their save is still open."""
     report: Save | None = None
     """The newest reported save that has not been taken."""
     stages: tuple[TrainingStage, ...] = ()
@@ -114,6 +134,7 @@ class CompleteSave(msgspec.Struct, frozen=True, kw_only=True):
     """This is None for a reported save that is no checkpoint."""
     reason: str
     is_confirmed: bool = True
+    may_be_torn: bool = False
     name: str = ""
     paths: tuple[str, ...] = ()
     defect: Finding | None = None
@@ -137,9 +158,9 @@ def select_report(saves: Sequence[Save], reporters: int) -> Save | None:
 
 def find_complete_save(views: Sequence[View], settings: Settings) -> CompleteSave | None:
     """Return the save that has become complete, if any. `views` are those of all pods, in slot order."""
-    if any(view.is_saving for view in views):
-        return None
     report = select_report([view.report for view in views if view.report], len(views))
+    if any(_may_be_writing(view, report) for view in views) or not have_heard_of_delays(views):
+        return None
     if report is not None and report.scope is not Scope.FILES:
         return _describe(views, SaveKind.FRAMEWORK, "all ranks have reported it", report)
     if any(view.reports_saves for view in views):
@@ -149,9 +170,10 @@ def find_complete_save(views: Sequence[View], settings: Settings) -> CompleteSav
 
     is_named = any(view.changes.names for view in views)
     has_changes = any(view.changes.exist for view in views)
-    if any(view.changes.has_marker for view in views):
+    has_marker = any(view.changes.has_marker for view in views)
+    if has_marker:
         completion, reason = _judge_marker(views)
-    elif settings.has_marker or any(view.is_torn for view in views):
+    elif settings.has_marker:
         return None
     elif report is not None:
         completion, reason = _judge_report(views, report)
@@ -162,8 +184,8 @@ def find_complete_save(views: Sequence[View], settings: Settings) -> CompleteSav
     if completion is Completion.WAITING:
         return None
 
-    if _has_failed(views) and (is_named or report is not None) and any(view.changes.lacks_part for view in views):
-        return None  # For example, pod 1 has crashed before it began its shard.
+    if (is_named or report is not None) and _lacks_part(views):
+        return None
 
     if is_named or (report is not None and report.is_declared):
         kind = SaveKind.DECLARED
@@ -172,7 +194,59 @@ def find_complete_save(views: Sequence[View], settings: Settings) -> CompleteSav
     else:
         kind = SaveKind.MIRRORED if report is None else SaveKind.OBSERVED
     save = _describe(views, kind, reason, report)
-    return msgspec.structs.replace(save, is_confirmed=completion is Completion.CONFIRMED)
+    is_confirmed = completion is Completion.CONFIRMED
+    # Only the pattern has declared this save, and a failure has come before the next step.
+    may_be_torn = is_named and report is None and not is_confirmed and not has_marker and _has_failed(views)
+    saved_step = None if may_be_torn else save.saved_step  # The script may rightly resume from the save before.
+    return msgspec.structs.replace(save, is_confirmed=is_confirmed, may_be_torn=may_be_torn, saved_step=saved_step)
+
+
+def _may_be_writing(view: View, report: Save | None) -> bool:
+    """Return whether a pod is inside the reported save. Two pods can see the start of one save a step apart."""
+    if view.is_saving and view.background_step is not None and report is not None:
+        return view.background_step <= report.known_step + 1
+    return view.is_saving
+
+
+def _lacks_part(views: Sequence[View]) -> bool:
+    """For example, pod 1 has crashed before it began its shard."""
+    return _has_failed(views) and any(view.changes.lacks_part for view in views)
+
+
+def list_delayed(views: Sequence[View]) -> set[str]:
+    """Return the names of the declared saves of which any pod has a file open."""
+    writers: dict[DeclaredSave, set[int]] = {}
+    for slot, view in enumerate(views):
+        for save in view.declared:
+            if save.is_open:
+                writers.setdefault(save, set()).add(slot)
+    delayed: set[str] = set()
+    for slot, view in enumerate(views):
+        for save in view.declared:
+            elsewhere = (other for other, slots in writers.items() if slots != {slot})
+            if save.is_open or any(map(save.may_be_part_of, elsewhere)):
+                delayed.update(save.names)
+    return delayed
+
+
+def have_heard_of_delays(views: Sequence[View]) -> bool:
+    """Return whether the changes of each pod leave out exactly the saves that are delayed now."""
+    delayed = list_delayed(views)
+    for view in views:
+        if set(view.delayed) != delayed.intersection(name for save in view.declared for name in save.names):
+            return False
+    return True
+
+
+def list_unfinished(views: Sequence[View]) -> set[str]:
+    """Return the paths that all pods must undo, once the ranks have ended and all complete saves have been taken."""
+    unfinished = {path for view in views for path in view.unfinished}
+    lacks_part = _lacks_part(views)
+    is_cut_off = any(view.is_saving for view in views)
+    for view in views:
+        if lacks_part or (is_cut_off and not view.is_saving):
+            unfinished.update(view.changes.names, view.delayed, view.report.paths if view.report else ())
+    return unfinished
 
 
 _WAITING = Completion.WAITING, ""

@@ -13,7 +13,6 @@ The event loop only reads attributes, which are replaced as a whole. It never ta
 """
 
 import os
-import shutil
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -40,7 +39,8 @@ from ciuic_agent.saves.patterns import find_container, is_within_any
 from ciuic_agent.saves.plan import build_plan, open_stored
 from ciuic_agent.saves.preparation import Preparation
 from ciuic_agent.saves.requests import SaveRequester
-from ciuic_agent.saves.staging import StagingArea
+from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
+from ciuic_agent.saves.watcher import Watcher
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
@@ -51,7 +51,7 @@ from ciuic_store.chunks import ChunkWriter
 from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
-from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileChangedError, FileRole, FileVersion, SaveKind
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileChangedError, FileRole, SaveKind
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartHolder, ShardObject, Tiers, list_snapshots
@@ -112,8 +112,8 @@ class ScriptSource(CheckpointSource):
         self._writer = ChunkWriter(repository) if repository else None
         self._update_chunks: set[str] = set()
         """The chunks that only the last update has."""
-        self._stored_files: tuple[str, dict[str, FileVersion]] = NO_CHECKPOINT, {}
-        """The token and the files of the last upload."""
+        self._stored_files: tuple[object, ...] = NO_CHECKPOINT, {}, {}, {}
+        """The `_list_versions` of the last upload."""
         self._changed: list[list[str]] = []
         """The files that have changed during each of the last uploads."""
         self._unstored: CheckpointPart | None = None
@@ -135,7 +135,7 @@ class ScriptSource(CheckpointSource):
 
     def find_saved(self, checkpoint: CheckpointId) -> PartHolder | None:
         """Return what holds this pod's part of a checkpoint outside the tiers, for a peer that asks for it."""
-        return self.staging if checkpoint in self.staging.parts else None
+        return None if self.staging.find_part(checkpoint) is None else self.staging
 
     def verify(self, directive: Directive) -> tuple[CheckpointId, ...]:
         """End the previous attempt, and return the checkpoints that this pod can offer the operator for the next
@@ -154,10 +154,23 @@ class ScriptSource(CheckpointSource):
         self.handle_ranks_exited(Ending.KILLED)
         if attempt is not None:
             attempt.finish()
+        if attempt is not None and attempt is self.last_started:
+            self._offer_final_update(attempt.watcher)
         if collector is not None:
             collector.worker.join()
             collector.discard_unneeded()
         self.attempt = self._collector = None
+
+    def _offer_final_update(self, watcher: Watcher) -> None:
+        """Let the pods on other disks refresh their copies of pod 0's files, without waiting for an upload."""
+        self.staging.final_update = None
+        has_copies = watcher.slot == 0 and len(watcher.members) < self._config.nodes
+        saved = self.staging.parts.get(watcher.newest.checkpoint) if watcher.newest else None
+        if not has_copies or saved is None or not watcher.orders.is_agreed:
+            return
+        update = watcher.describe_update(is_final=True)
+        if update is not None and _list_versions(update) != _list_versions(saved.part):
+            self.staging.final_update = self.staging.view(replace(update, checkpoint=FINAL_UPDATE))
 
     def _open_disk(self, directive: Directive) -> None:
         """Take over what the slot's previous pod has left, if the volume has outlived it."""
@@ -287,14 +300,13 @@ class ScriptSource(CheckpointSource):
         collector = self._collector
         return attempt is None or collector is None or (attempt.is_final and collector.is_final)
 
-    def free_hidden_files(self) -> None:
-        """Delete the links and copies that no restore needs and, after a success, the saves that were undone."""
+    def free_hidden_files(self, *, is_complete: bool) -> None:
+        """Delete all hidden files of a job that has completed, or else the links and copies that no restore needs."""
         with suppress(OSError), self._disk.access():
-            self.staging.release_duplicates()
-            for root in self._disk.list_roots() if self._get_ending() is Ending.SUCCEEDED else ():
-                own_dir = self._disk.get_own_dir(root)
-                for path in (own_dir / "held", *own_dir.parent.glob("moved/[0-9]*")):
-                    shutil.rmtree(path, ignore_errors=True)
+            if is_complete:
+                self._disk.remove_state()
+            else:
+                self.staging.release_duplicates()
 
     def list_missing_results(self) -> list[str]:
         """Return the first paths that successful ranks have left, and that would be lost with the pod."""
@@ -509,8 +521,10 @@ class ScriptSource(CheckpointSource):
                     self._room_findings = plan.check_room(self._disk.measure_free_bytes())
 
 
-def _list_versions(part: CheckpointPart) -> tuple[str, dict[str, FileVersion]]:
-    return part.token, {name: entry.version for name, entry in part.files.items()}
+def _list_versions(part: CheckpointPart) -> tuple[object, ...]:
+    """Return what must differ for an update to be worth its upload."""
+    files = {name: (entry.version, entry.mode) for name, entry in part.files.items()}
+    return part.token, files, part.directories, part.deleted_inputs
 
 
 def _list_postponed(part: CheckpointPart, *, is_urgent: bool) -> set[str]:

@@ -31,6 +31,8 @@ MAX_SMALL_BYTES = 1024**2
 """A smaller file of a save is always copied."""
 MAX_STAGED_FILES = 1000
 """Only this many of a save's largest files are staged. Copying 100,000 small files would take minutes."""
+FINAL_UPDATE = CheckpointId(2**62, 0)
+"""The other pods ask pod 0 for its final update under this name."""
 
 
 class StagingArea:
@@ -49,6 +51,8 @@ class StagingArea:
         """The checkpoint that slot 0 has told all pods to upload."""
         self.has_saved = False
         """Whether the script has saved in this pod, so that the pod has seen how much memory that takes."""
+        self.final_update: LocalPart | None = None
+        """In pod 0, the files as the last attempt has left them, if they differ from its checkpoint."""
         self._next: CheckpointPart | None = None
         self._held: dict[str, Path] = {}
         """The links and copies by `identify_file`."""
@@ -108,8 +112,11 @@ class StagingArea:
     def read_range(self, checkpoint: CheckpointId, part: range) -> memoryview:
         return self._get(checkpoint).read_stream(part)
 
+    def find_part(self, checkpoint: CheckpointId) -> LocalPart | None:
+        return self.final_update if checkpoint == FINAL_UPDATE else self.parts.get(checkpoint)
+
     def _get(self, checkpoint: CheckpointId) -> LocalPart:
-        if (local := self.parts.get(checkpoint)) is None:
+        if (local := self.find_part(checkpoint)) is None:
             raise SnapshotNotFoundError(f"checkpoint {checkpoint} is not in this pod")
         return local
 
@@ -196,11 +203,16 @@ class StagingArea:
     def _release_unneeded(self) -> None:
         """Keep the files of the parts that the store lacks, and those of the newest one, to undo a torn overwrite."""
         keeps_older = not self._has_store and self._disk.host.holds_older_saves
-        needed = self.parts.keys() if keeps_older else {*self.list_pending(), *sorted(self.parts)[-1:]}
+        needed = self.parts.keys() if keeps_older else {*self.list_pending(), *self._list_newest()}
         parts = [self.parts[checkpoint].part for checkpoint in needed]
         if self._next is not None:
             parts.append(self._next)
         self.release(self._held.keys() - {key for part in parts for key in _list_keys(part)})
+
+    def _list_newest(self) -> list[CheckpointId]:
+        """Return the newest part, and the one before it if the job may have to fall back to that."""
+        newest = sorted(self.parts)[-2:]
+        return newest if newest and self.parts[newest[-1]].part.may_be_torn else newest[-1:]
 
     def make_room(self) -> None:
         """Give up links and copies, those of older parts first, while the script's next save would not fit."""
@@ -220,8 +232,8 @@ class StagingArea:
     def release_duplicates(self) -> None:
         """Keep only the files of the newest save that the script has since overwritten or deleted."""
         needed = set()
-        if self.parts:
-            part = self.parts[max(self.parts)].part
+        for checkpoint in self._list_newest():
+            part = self.parts[checkpoint].part
             for name, entry in _list_saved(part).items():
                 if read_version(part.get_path(name)) != entry.version:
                     needed.add(identify_file(part.get_path(name), entry))

@@ -6,6 +6,7 @@ Sizes and times only detect that a file has changed. What happens to it depends 
 - A file that is *in use*, such as `study.db`, stays open across steps and changes in place. It is stored only once it
   is closed, or its process has ended.
 - A *volatile* file, such as `progress.json`, is rewritten in every step or quiet period. It is stored as it is found.
+- A *lock file*, such as `train.pid`, is stored only once the last process has ended.
 - Any other file is a *change*, which the next checkpoint waits for.
 
 The *group* is the set of files that have changed since the ranks last moved on.
@@ -20,8 +21,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from ciuic_agent.saves.patterns import Declarations, find_container, is_within, is_within_any
-from ciuic_agent.saves.rules import PATIENCE_SECONDS, QUIET_SECONDS, Changes
+from ciuic_agent.saves.patterns import Declarations, find_container, is_lock_file, is_within, is_within_any
+from ciuic_agent.saves.rules import PATIENCE_SECONDS, QUIET_SECONDS, Changes, DeclaredSave
 from ciuic_store.parts import NO_STEP, SAMPLE_BYTES, FileEntry, FileRole, FileVersion, read_sample, read_version
 
 VOLATILE_CHANGES = 3
@@ -54,6 +55,10 @@ class Scan:
     """Their highest step after it."""
     reported: Sequence[str] = ()
     """The paths of the saves that are open, or finished and not yet taken."""
+    open_saves: Sequence[str] = ()
+    """Those that are open."""
+    written: Container[str] = ()
+    """The paths that the hook has seen the processes write in this attempt."""
     is_starting: bool = False
     """Whether PyTorch is loaded and has computed nothing yet."""
     has_failed: bool = False
@@ -69,6 +74,10 @@ class _File:
     changed_step: int = NO_STEP
     begun_step: int = NO_STEP
     """The step at which the file was created or last replaced."""
+    earliest_step: int = NO_STEP
+    """A step that was complete before that."""
+    is_proven: bool = False
+    """Whether a process of the job is known to have written this version. See `Evidence.WRITTEN`."""
     is_closed: bool = True
     """Whether this version has been seen closed."""
     access: Access | None = None
@@ -112,6 +121,8 @@ class Tracker:
         """The files of the last checkpoint or update. They stand in for those that are being written."""
         self.unfetched: Set[str] = frozenset()
         """The known files that are absent because they have not been downloaded yet. They are not deleted."""
+        self.delayed: Set[str] = frozenset()
+        """The declared saves that this pod or another one is still writing."""
         self._changed: set[str] = set()
         self._group: set[str] = set()
         self._is_group_closed = True
@@ -162,6 +173,8 @@ class Tracker:
             if file is not None and self._follow_access(path, file):
                 changed.add(path)
         self._follow_group(changed, before)
+        for path in self._group if scan.reported else ():  # Another pod may have begun the save.
+            self.files[path].is_proven |= is_within_any(path, scan.reported)
 
     def _follow_steps(self, before: Scan) -> None:
         scan = self.scan
@@ -170,7 +183,7 @@ class Tracker:
             self._changed = set(filter(self._is_declared, self._changed))
         if (scan.highest_step or 0) < (before.highest_step or 0):  # The next training counts from the beginning.
             for file in (self._deletion, *self.files.values()):
-                file.changed_step = file.begun_step = file.opened_step = NO_STEP
+                file.changed_step = file.begun_step = file.earliest_step = file.opened_step = NO_STEP
 
     @property
     def _step(self) -> int:
@@ -184,19 +197,28 @@ class Tracker:
         file = self.files.get(path)
         entry = _read_entry(path, version)
         if file is None:
-            file = self.files[path] = _File(entry, begun_step=self._step)
+            file = self.files[path] = _File(entry)
+            self._note_beginning(file, before)
         elif not has_been_appended_to(path, file.entry, version) or self._is_declared(path):
             file.is_log = False
-            file.begun_step = self._step
             file.rewrites += file.is_closed
+            if file.is_closed:
+                self._note_beginning(file, before)
         elif file.is_closed and file.entry.version.size_bytes:
             # Within one step, another pod may be writing a save.
             file.is_log |= before.lowest_step is None or before.lowest_step > file.begun_step
+        was_open = file.is_proven and not file.is_closed
+        # A directory counts only while its save is reported. Another program may add a file to it later.
+        file.is_proven = was_open or path in self.scan.written or is_within_any(path, self.scan.reported)
         file.entry = entry
         file.is_closed = False
         self._note_change(file)
         self.has_written = True
         return file
+
+    def _note_beginning(self, file: _File, before: Scan) -> None:
+        file.begun_step = self._step
+        file.earliest_step = NO_STEP if before.lowest_step is None else min(before.lowest_step, self._step)
 
     def _follow_access(self, path: str, file: _File) -> bool:
         """Note whether a file is open. Returns True if one that had stayed open is now closed, which is a change."""
@@ -206,6 +228,7 @@ class Tracker:
                 file.opened_at = scan.now
                 file.opened_step = self._step
             file.access = access
+            file.is_proven = True
             file.is_closed = file.is_interrupted = False
             self._classify_open_file(path, file)
             return False
@@ -233,7 +256,7 @@ class Tracker:
     def _is_saved_database_changed(self, path: str, file: _File) -> bool:
         """Return whether the script has reopened and changed a database that the last checkpoint has in a save.
 
-        Its last version needs a checkpoint, because a restart of pods with several disks goes back to the saved one.
+        Its last version needs a checkpoint, because the loss of another pod's disk would bring back the saved one.
         """
         known = self.known.get(path)
         return file.is_database and known is not None and known.role.is_saved and known.version != file.entry.version
@@ -261,7 +284,7 @@ class Tracker:
             self._step_before = before.lowest_step or 0
         self._changed = self._select_plain(self._changed | changed)
         self._group = self._select_plain(self._group | changed)
-        awaited = [self.files[path] for path in self._drop_volatile(self._group)]
+        awaited = [self.files[path] for path in self._drop_volatile(self._group) if not self._is_delayed(path)]
         have_settled = all(map(self._has_settled, awaited))
         if changed or not self._is_group_closed:
             self._is_group_closed = have_settled and not scan.reported and not changed
@@ -275,7 +298,11 @@ class Tracker:
 
     def _select_plain(self, paths: Iterable[str]) -> set[str]:
         files = self.files
-        return {path for path in paths if path in files and not files[path].is_log and not files[path].is_in_use}
+        present = (path for path in paths if path in files and not is_lock_file(path))
+        return {path for path in present if not files[path].is_log and not files[path].is_in_use}
+
+    def _is_delayed(self, path: str) -> bool:
+        return bool(self.delayed) and find_container(path, self.delayed) is not None
 
     def _drop_volatile(self, paths: Iterable[str]) -> set[str]:
         return {path for path in paths if not self.files[path].is_volatile}
@@ -293,25 +320,39 @@ class Tracker:
 
     # --- The next save ---
 
-    def list_declared(self, older: Set[str], newest: str) -> list[str]:
-        """Return the saves that the pattern or a marker has declared, the newest first.
+    def list_matches(self, older: Set[str]) -> list[DeclaredSave]:
+        """Return the saves that match the pattern and are in no checkpoint yet, with absolute names.
 
-        A file that is added to one of the `older` saves, such as `step-10/score.json`, does not declare that again. The
-        `newest` declared save stays declared if the script overwrites it, unless it has a marker.
+        A file that is added to one of the `older` saves, such as `step-10/score.json`, does not declare that again.
         """
-        declared = filter(self._declarations.declares, self._changed)
+        matches: dict[str, list[str]] = {}
+        for path in self._changed:
+            if (name := self._declarations.find_entry(path)) is not None:
+                matches.setdefault(name, []).append(path)
+        saves: dict[int, DeclaredSave] = {}
+        for name, paths in sorted(matches.items()):
+            if name in older and not any(path in self.known or self._declarations.is_marker(path) for path in paths):
+                continue
+            first = min((self.files[path] for path in paths), key=lambda file: file.begun_step)
+            is_open = any(path in self.scan.open_files or is_within_any(path, self.scan.open_saves) for path in paths)
+            other = saves.get(first.begun_step, DeclaredSave((), first.earliest_step, first.begun_step, False))
+            saves[first.begun_step] = replace(other, names=(*other.names, name), is_open=other.is_open or is_open)
+        return list(saves.values())
+
+    def list_declared(self, matches: Container[str], newest: str) -> list[str]:
+        """Return the saves that the pattern or a marker has declared and that are not delayed, the newest first.
+
+        The `newest` declared save stays declared if the script overwrites it, unless it has a marker.
+        """
+        declared = [path for path in self._changed if self._declarations.declares(path) and not self._is_delayed(path)]
         newest_first = sorted(declared, key=lambda path: (self.files[path].entry.version.modified_ns, path))[::-1]
         markers = list(filter(self._declarations.is_marker, newest_first))
         marked = list(filter(None, map(self._declarations.find_entry, markers)))
         if marked:
             return list(dict.fromkeys(marked))
-        names = []
-        for path in newest_first:
-            name = self._declarations.find_entry(path)
-            if name is not None and (name not in older or path in self.known):
-                names.append(name)
+        names = [name for name in map(self._declarations.find_entry, newest_first) if name and name in matches]
         names = names or [marker.rpartition("/")[0] for marker in markers]
-        if not names and self.has_overwritten(newest) and not self.had_marker:
+        if not names and self.has_overwritten(newest) and not self.had_marker and newest not in self.delayed:
             return [newest]
         return list(dict.fromkeys(names))
 
@@ -319,6 +360,17 @@ class Tracker:
         """Return whether the script has changed a file that an earlier save has written below this path."""
         stored = (path for path in self._changed & self.known.keys() if self.known[path].role.is_saved)
         return bool(save) and any(is_within(path, save) for path in stored)
+
+    def list_overwritten_in_step(self) -> list[tuple[str, FileRole]]:
+        """Return the files that were written with the last save and again since the last step, with their roles."""
+        overwritten = []
+        for path in self._group & self.known.keys():
+            file = self.files[path]
+            role = self.known[path].role
+            is_auxiliary = role is FileRole.AUXILIARY and self._step != NO_STEP and file.access is not Access.UPDATE
+            if (role is FileRole.SAVE or is_auxiliary) and file.changed_step == self._step:
+                overwritten.append((path, role))
+        return overwritten
 
     @property
     def had_marker(self) -> bool:
@@ -350,7 +402,7 @@ class Tracker:
     def describe_changes(self, saved: Set[str]) -> Changes:
         """Summarize the files from `select_save` for the coordinator."""
         scan = self.scan
-        markers = set(filter(self._declarations.is_marker, self._changed))
+        markers = {path for path in self._changed if self._declarations.is_marker(path) and not self._is_delayed(path)}
         is_mirrored = not self._declarations.pattern and not scan.reported
         paths = saved | markers or (self._list_mirrored() if is_mirrored else set())
         files = [self.files[path] for path in paths]
@@ -360,12 +412,15 @@ class Tracker:
         is_busy = self._busy_steps > VOLATILE_CHANGES or self._busy_seconds > VOLATILE_SECONDS
         is_volatile = all(file.is_volatile for file in files) or (is_busy and not all(map(self._has_settled, files)))
         may_be_cut_off = any(file.is_interrupted for file in files)  # A kill closes files before it is reported.
+        declared = [self.files[path] for path in paths if self._declarations.declares(path)]
+        is_emptied = scan.has_ended and bool(declared)  # A kill may have followed `open(path, "w")`.
+        earliest_steps = (file.earliest_step for file in declared if file.earliest_step != NO_STEP)
         return Changes(
-            exist=bool(markers) or any(file.entry.version.size_bytes for file in files),
+            exist=bool(markers) or is_emptied or any(file.entry.version.size_bytes for file in files),
             has_marker=bool(markers),
             is_marker_last=not markers
             or any(self.files[path].entry.version.modified_ns == last_ns for path in markers),
-            step_before=self._step_before,
+            step_before=min([self._step_before, *earliest_steps]),
             step_at_first=max(0, min(self.files[path].changed_step for path in paths & self._group or paths)),
             step_after=max(0, *(file.changed_step for file in files)),
             quiet_seconds=min(PATIENCE_SECONDS, scan.now - max(file.changed_at for file in files)),
@@ -374,42 +429,23 @@ class Tracker:
             lacks_part=not markers and self.had_marker,
         )
 
-    def list_open_saves(self, saves: Container[str]) -> set[str]:
-        """Return the files of saves that a kill would cut off now, or has cut off.
-
-        These are declared, such as `ckpt-60.pkl` with the pattern `ckpt-*`, or replace a file of one of the `saves`.
-        The hook reports its own saves exactly, so they are left to it.
-        """
-        paths = set()
-        for path, file in self.files.items():
-            is_open = file.access is not None and not file.is_log and not file.is_in_use
-            if is_open and not is_within_any(path, self.scan.reported):
-                replaces_save = path in self.known and find_container(path, saves) is not None
-                if replaces_save or self._declarations.declares(path):
-                    paths.add(path)
-        return paths
-
-    def is_written_with(self, save: str, open_files: Set[str]) -> bool:
-        """Return whether a declared path belongs to the same save as some open files.
-
-        `model-30.pt` does with an `optimizer-30.pt` of the same step. `step-20` never does with `step-30/model.pt`.
-        """
-        if save not in self.files:
-            return any(is_within(path, save) for path in open_files)
-        return any(self.files[save].changed_step >= self.files[path].begun_step for path in open_files)
-
     # --- Versions of the directories ---
 
-    def describe_files(self, saved: Set[str], step: int) -> tuple[dict[str, FileEntry], set[str]]:
-        """Return the files of the checkpoint that a save makes, and those that have no finished version right now."""
+    def describe_files(
+        self, saved: Set[str], step: int, matches: Container[str]
+    ) -> tuple[dict[str, FileEntry], set[str]]:
+        """Return the files of the checkpoint that a save makes, and those that have no finished version right now.
+
+        The `matches` that are not among the `saved` files are saves that have yet to be finished.
+        """
         entries = {path: _carry(entry) for path, entry in self._list_unfetched().items()}
         unfinished = set()
-        for path, file in self.files.items():
+        for path, file in self._list_unlocked().items():
             if path in saved:
                 entries[path] = replace(file.entry, role=FileRole.SAVE, step=step)
             elif file.is_log:
                 entries[path] = replace(file.entry, role=FileRole.LOG)
-            elif self._is_being_written(path, file):
+            elif self._is_being_written(path, file) or find_container(path, matches) is not None:
                 unfinished.add(path)
                 if path in self.previous:
                     entry = _carry(self.previous[path])
@@ -420,6 +456,9 @@ class Tracker:
             else:
                 entries[path] = file.entry
         return entries, unfinished
+
+    def _list_unlocked(self) -> dict[str, _File]:
+        return {path: file for path, file in self.files.items() if not is_lock_file(path)}
 
     def _is_being_written(self, path: str, file: _File) -> bool:
         is_open = file.access is not None and not self.scan.has_ended
@@ -437,7 +476,7 @@ class Tracker:
         if not is_between_saves and not self._saved - self.unfetched <= self.files.keys():
             return None
         entries = self._list_unfetched()
-        for path, file in self.files.items():
+        for path, file in self._list_unlocked().items():
             is_of_save = path in self.known and self.known[path].role not in (FileRole.OTHER, FileRole.LOG)
             must_wait = path in pending or (is_of_save and not is_between_saves) or not file.is_closed
             if file.is_log or not (must_wait or self._is_being_written(path, file)):
@@ -449,13 +488,13 @@ class Tracker:
     def describe_final_update(self, unfinished: Sequence[str], *, restores_save: bool) -> dict[str, FileEntry]:
         """Return all files as the last process has left them, except that the `unfinished` paths are undone.
 
-        With `restores_save`, the last checkpoint also gets back the files that an unfinished save has changed or
-        deleted, such as the pointer `latest`.
+        With `restores_save`, the last checkpoint also gets back the files of its save that the script has deleted to
+        make room for the unfinished one.
         """
         entries = {path: self._get_entry(path) for path in self.files if not is_within_any(path, unfinished)}
         for path, entry in self.known.items():
-            follows_save = restores_save and entry.role in (FileRole.SAVE, FileRole.AUXILIARY)
-            if follows_save or is_within_any(path, unfinished) or path in self.unfetched:
+            was_replaced = restores_save and entry.role is FileRole.SAVE and path not in self.files
+            if was_replaced or is_within_any(path, unfinished) or path in self.unfetched:
                 entries[path] = entry
         return entries
 
@@ -477,6 +516,9 @@ class Tracker:
         self._saved = {path for path, entry in entries.items() if entry.role is FileRole.SAVE}
         self._busy_steps = 0
         self._busy_seconds = 0.0
+        markers = filter(self._declarations.is_marker, self._saved)
+        marked = {self._declarations.find_entry(path) or path.rpartition("/")[0] for path in markers}
+        marked = {directory for directory in marked if directory not in self._declarations.roots}
         for path, file in self.files.items():
             entry = entries.get(path)
             if entry is None or entry.version != file.entry.version:
@@ -485,8 +527,8 @@ class Tracker:
             if entry.role is FileRole.SAVE:
                 file.is_log = file.is_interrupted = False
                 file.access = None
-            if entry.role is FileRole.SAVE or self._declarations.find_entry(path) is None:
-                self._changed.discard(path)
+                file.is_proven |= find_container(path, marked) is not None
+            self._changed.discard(path)
         self._group &= self._changed
         self._is_group_closed = not self._group
 
@@ -498,12 +540,16 @@ class Tracker:
         """Return the files that a process may have mapped to its memory."""
         return {path for path, file in self.files.items() if file.access is Access.UPDATE}
 
+    def list_unstorable(self) -> list[str]:
+        """Return the files that only the final update can have."""
+        return [path for path, file in self.files.items() if file.is_in_use or is_lock_file(path)]
+
     def list_unstored(self) -> list[str]:
         """Return the files that have been open for so long that people must know."""
         unstored = []
         for path in self.scan.open_files:
             file = self.files.get(path)
-            if file is None or file.is_log or self._is_declared(path):
+            if file is None or file.is_log or is_lock_file(path) or self._is_declared(path):
                 continue
             patience_seconds = QUIET_SECONDS if file.is_database else PATIENCE_SECONDS
             is_outside_steps = file.is_in_use or self.scan.lowest_step is None
@@ -525,7 +571,7 @@ def has_been_appended_to(path: str, before: FileEntry, present: FileVersion | No
 def _carry(entry: FileEntry) -> FileEntry:
     """Return the entry that an unchanged file has in later checkpoints."""
     role = FileRole.OLDER_SAVE if entry.role.is_saved else FileRole.OTHER
-    return FileEntry(entry.version, role, entry.step, entry.sample)
+    return FileEntry(entry.version, role, entry.step, entry.sample, mode=entry.mode)
 
 
 def _read_entry(path: str, version: FileVersion) -> FileEntry:

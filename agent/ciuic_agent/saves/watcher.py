@@ -10,28 +10,40 @@ import dataclasses
 import logging
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Save, Scope, TrainingStage, list_stage_directories
 from ciuic_agent.checkpoints.source import FAILURES, Ending
-from ciuic_agent.saves import rules
+from ciuic_agent.saves import file_policy, ownership, rules
 from ciuic_agent.saves.confinement import PathSigner
 from ciuic_agent.saves.coordinator import Assignment, Orders, Proposal
-from ciuic_agent.saves.disk import Disk, is_awaited
-from ciuic_agent.saves.patterns import Declarations, find_container, is_within_any
+from ciuic_agent.saves.disk import Disk, find_largest_directory, is_awaited
+from ciuic_agent.saves.file_policy import Evidence
+from ciuic_agent.saves.patterns import Declarations, find_container, is_within, is_within_any, list_ancestors
 from ciuic_agent.saves.plan import RestorePlan
 from ciuic_agent.saves.processes import Activity, ProcessObserver
 from ciuic_agent.saves.restore import remove_empty_directories
-from ciuic_agent.saves.rules import Offer, View
+from ciuic_agent.saves.rules import DeclaredSave, Offer, View
 from ciuic_agent.saves.staging import StagingArea
 from ciuic_agent.saves.tracker import Scan, Tracker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
-from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileEntry, FileRole, SaveKind, SaveRecord
+from ciuic_store.parts import (
+    DEFAULT_MODE,
+    NO_CHECKPOINT,
+    CheckpointPart,
+    FileEntry,
+    FileRole,
+    SaveKind,
+    SaveRecord,
+    list_older_numbered_saves,
+    mask_numbers,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -40,6 +52,7 @@ FRAMEWORK_SCAN_SECONDS = 5.0
 MAX_DELETED = 64
 MAX_OLDER_DIGESTS = 2
 MAX_ATTEMPTS_WITH_BATCHES = 8
+LARGE_MIRROR_BYTES = 2 * 1024**3
 
 
 @dataclasses.dataclass
@@ -81,9 +94,11 @@ class Watcher:
         self._signer = PathSigner(directive.path_key, config.project)
         self._started_ns = time.time_ns()
         known = {path: file.entry for path, file in plan.files.items() if file.is_own} if plan else {}
-        declarations = Declarations(config.checkpoint_pattern, config.completion_marker, disk.journal.roots)
+        self._declarations = Declarations(config.checkpoint_pattern, config.completion_marker, disk.journal.roots)
         owned = (disk.owned | known.keys()) - disk.journal.copies.keys()
-        self.tracker = Tracker(declarations, disk.list_files(), owned, known)
+        self.tracker = Tracker(self._declarations, disk.list_files(), owned, known)
+        self._first_modes = disk.modes
+        ownership.continue_records(disk, self.tracker)
         self.tracker.unfetched = disk.journal.unfetched
         self.stages = {stage.identity: stage for stage in plan.stages} if plan else {}
         self.newest = plan.part if plan and plan.checkpoint else None
@@ -91,7 +106,11 @@ class Watcher:
         self.name = plan.name if plan else ""
         self._kept: Sequence[str] = plan.list_kept() if plan else ()
         self._digests = plan.list_own_digests(self.slot) if plan else ()
-        self._follows_script = directive.keep.follows_script
+        self._keep = directive.keep
+        self.unlimited_save = ""
+        """The name, with `#` for its numbers, of undeclared saves that the store has more of than `keep` allows."""
+        self.large_directory = ""
+        """The directory with most of the bytes, if the store has many besides the saves."""
         self.processes: ProcessObserver | None = None
         self.ending: Ending | None = None
         self.has_failed_rank = False
@@ -168,6 +187,8 @@ class Watcher:
         disk = self._disk
         tracker = self.tracker
         ending = self.ending
+        orders = self.orders
+        tracker.delayed = set(map(disk.expand, orders.delayed))
         before = processes.read_activity(has_exited=ending is not None)
         self._open_directories(before)
         is_idle = before.reports_saves and before.saves == self.activity.saves and ending is None
@@ -188,18 +209,25 @@ class Watcher:
                 lowest_step=min(before.steps, default=None),
                 highest_step=max(after.steps, default=None),
                 reported=(*after.open_saves, *(path for report in reports for path in report.paths)),
+                open_saves=after.open_saves,
+                written=set(after.written) - disk.journal.roots.keys(),
                 is_starting=after.is_starting,
                 has_failed=self.ending in FAILURES or (self.has_failed_rank and ending is None),
                 has_ended=ending is not None,
             )
             tracker.observe(scan)
-        declared = self._list_declared()
+            self._adopt_inputs_with_new_modes()
+        matches = self._list_matches()
+        names = {name for save in matches for name in save.names}
+        declared = tracker.list_declared(names, self.name)
+        delayed = sorted(names & tracker.delayed)
         report = rules.select_report(reports, before.reporters)
         changes = tracker.describe_changes(tracker.select_save([*declared, *(report.paths if report else ())]))
-        may_be_cut_off = ending in (None, Ending.KILLED) and not before.reports_saves and not changes.has_marker
-        cut_off = tracker.list_open_saves(disk.journal.saves) if may_be_cut_off else set()
-        self._update_journal(reports, declared)
-        self._record_unfinished(reports, declared, cut_off, has_marker=changes.has_marker)
+        has_seen_save = self.newest is not None and self.newest.kind > SaveKind.MIRRORED
+        self._update_journal(reports, [*declared, *delayed])
+        self._record_unfinished(reports, matches, [*declared, *delayed], has_marker=changes.has_marker)
+        disk.journal.has_ended = ending is not None
+        disk.journal.final_attempt = self.attempt if orders.is_agreed else 0
         is_dying = self.has_failed_rank and ending is None and not before.reports_saves
         is_cut_off = ending is not None and disk.journal.has_unfinished_save
         self.view = View(
@@ -211,18 +239,29 @@ class Watcher:
             repeated_steps=self.repeated_steps if before.has_counted_steps else 0,
             ending=ending,
             is_saving=before.is_saving or after.is_saving or after.saves != before.saves or is_dying,
-            is_torn=bool(cut_off) and ending is not None,
+            background_step=after.background_step if (before.saves, is_dying) == (after.saves, False) else None,
+            declared=tuple(replace(save, names=tuple(map(disk.shorten, save.names))) for save in matches),
+            delayed=tuple(map(disk.shorten, delayed)),
             report=report and self._shorten_report(report),
             stages=before.stages,
             is_stage_running=before.is_stage_running,
             reports_saves=before.reports_saves,
-            changes=replace(changes, names=tuple(map(disk.shorten, declared))),
+            changes=replace(
+                changes, names=tuple(map(disk.shorten, declared)), lacks_part=changes.lacks_part and has_seen_save
+            ),
             concluded=self._concluded,
             pending=tuple(self._staging.list_pending()),
             deleted=dict(self._deleted) if self.slot == 0 else {},
             written=tuple(map(disk.shorten, before.written)) if ending is not None else (),
             unfinished=tuple(map(disk.shorten, disk.journal.unfinished)) if is_cut_off else (),
         )
+
+    def _adopt_inputs_with_new_modes(self) -> None:
+        """After `chmod +x`, an uploaded file is no longer what a new pod would get."""
+        listing = self.tracker.scan.listing
+        for path, _ in self._disk.modes.items() ^ self._first_modes.items():
+            if path in self._disk.inputs and path in listing and path not in self.tracker.files:
+                self.tracker.adopt(path, listing[path])
 
     def _find_volume(self) -> int | None:
         probes = self.orders.probes
@@ -232,8 +271,8 @@ class Watcher:
             return None
         return self._disk.find_volume(probes)
 
-    def _list_declared(self) -> list[str]:
-        return self.tracker.list_declared(self._disk.journal.saves.keys() - {self.name}, self.name)
+    def _list_matches(self) -> list[DeclaredSave]:
+        return self.tracker.list_matches(self._disk.journal.saves.keys() - {self.name})
 
     def _shorten_report(self, report: Save) -> Save:
         shorten = self._disk.shorten
@@ -263,7 +302,8 @@ class Watcher:
             is_stage = directory in list_stage_directories(activity.stages)
             disk.open(directory, is_stage=is_stage, since_ns=self._started_ns)
             has_saves = any(stage.directory == directory for stage in activity.stages)
-            if has_saves and directory not in self._begun and disk.is_empty(directory):
+            is_first = has_saves and directory not in self._begun
+            if is_first and not disk.is_persistent(directory) and disk.is_empty(directory):
                 disk.journal.unused.add(directory)
             self._begun.add(directory)
         if len(self.members) > 1:
@@ -296,23 +336,27 @@ class Watcher:
         journal.copies = {path: item for path, item in journal.copies.items() if path not in tracker.files}
 
     def _record_unfinished(
-        self, reports: Sequence[Save], declared: Sequence[str], cut_off: set[str], *, has_marker: bool
+        self, reports: Sequence[Save], matches: Sequence[DeclaredSave], declared: Sequence[str], *, has_marker: bool
     ) -> None:
         """Record the saves that are provably unfinished if the attempt ends now. Only these are ever undone:
 
         - The hook is inside the save, as during `torch.save`. Earlier files of the same step belong to it.
-        - A file of a declared or observed save is open for writing, as in a thread that pickles `ckpt-60.pkl`.
         - The marker is missing, as while `step-20/DONE` has yet to follow `step-20/model`.
         - The report of another rank is missing, as while the Trainer has saved only in rank 0.
+        - The coordinator has found one of these in another pod, or that the part of another pod is missing.
+
+        Such a save includes the files of the previous one that the same step has overwritten, such as `meta.json`.
         """
         journal = self._disk.journal
         activity = self.activity
-        saves = set(cut_off)
         needs_marker = self._config.completion_marker is not None or self.tracker.had_marker
-        lacks_marker = needs_marker and not has_marker and self.ending is not Ending.SUCCEEDED
-        if cut_off or lacks_marker:
-            saves.update(filter(self.tracker.has_overwritten, journal.saves))
-            saves.update(save for save in declared if lacks_marker or self.tracker.is_written_with(save, cut_off))
+        unmarked = set()
+        if needs_marker and not has_marker and self.ending is not Ending.SUCCEEDED:
+            unmarked = {*declared, *filter(self.tracker.has_overwritten, journal.saves)}
+        saves = {*unmarked, *map(self._disk.expand, self.orders.unfinished)}
+        for match in matches:
+            if any(is_within_any(path, match.names) for path in activity.open_saves):
+                saves.update(match.names)
         is_reported = self._config.nodes == 1 and rules.select_report(reports, activity.reporters) is not None
         for report in reports if self.ending is not Ending.SUCCEEDED else ():
             is_unfinished = not is_reported
@@ -320,10 +364,13 @@ class Watcher:
                 is_unfinished = activity.is_saving_state and report.observed_step in activity.steps
             if is_unfinished:
                 saves.update(report.paths)
-        journal.torn = {*activity.open_saves, *cut_off}
-        journal.unfinished = (saves | journal.torn) - journal.roots.keys()
+        journal.torn = set(activity.open_saves)
         journal.has_unfinished_save = activity.is_saving_state or bool(saves)
-        journal.left = None if self.ending is None else self._disk.list_below(*journal.unfinished)
+        for path, role in self.tracker.list_overwritten_in_step() if journal.has_unfinished_save else ():
+            if role is FileRole.SAVE or not self._disk.is_persistent(path):
+                saves.add(path)
+        journal.unfinished = (saves | journal.torn) - journal.roots.keys()
+        ownership.record_files(self._disk, self.tracker, unmarked, decides_for_volume=self.slot == self.members[0])
 
     def _record_batches(self) -> None:
         """Keep the digests of the batches after this attempt's saves. They are known only once the save is complete."""
@@ -342,8 +389,12 @@ class Watcher:
             logger.info("deleting this pod's part of %s, because the script has deleted it in pod 0", path)
             del self._disk.journal.saves[path]
             for file, version in self._disk.list_below(path).items():
-                is_saved = file in self.tracker.files and version.modified_ns <= save.modified_ns
-                if is_saved or self._disk.journal.copies.get(file) == version:
+                evidence = ownership.judge_tracked_file(self._disk, self.tracker, file)
+                has_changed = version.modified_ns > save.modified_ns
+                if self._disk.journal.copies.get(file) == version:
+                    evidence = Evidence.WRITTEN
+                    has_changed = False
+                if file_policy.follows_deletion(evidence, has_changed_since_save=has_changed):
                     Path(file).unlink(missing_ok=True)
             remove_empty_directories(path)
 
@@ -369,13 +420,18 @@ class Watcher:
             self._scan(self.processes, is_forced=True)
             paths = list(map(disk.expand, save.paths))
             saved = self.tracker.select_save(paths)
-            files, unfinished = self.tracker.describe_files(saved, proposal.checkpoint.step)
+            matches = {name for match in self._list_matches() for name in match.names}
+            files, unfinished = self.tracker.describe_files(saved, proposal.checkpoint.step, matches)
             stages = self._assign_to_stage(proposal)
             kept = [*map(disk.expand, save.kept), *filter(None, (stage.checkpoint for stage in stages.values()))]
-            files = self._drop_replaced_saves(files, [*paths, *kept])
+            if save.may_be_torn:  # A script that rejects this save must find the one before it in every pod.
+                kept += self._list_last_whole_save()
+            record = SaveRecord(SaveKind.DECLARED, proposal.checkpoint, 0)
+            files = self._drop_replaced_saves(files, [*paths, *kept], dict.fromkeys(paths, record))
             digests = self._collect_digests(proposal, files)
             self.candidate = _Candidate(proposal, self._list_reports(), paths, files, stages, kept, digests)
-            has_save = save.kind is SaveKind.MIRRORED or any(files[path].version.size_bytes for path in saved)
+            has_bytes = any(files[path].version.size_bytes for path in saved)
+            has_save = save.kind is SaveKind.MIRRORED or save.may_be_torn or has_bytes
             if len(rules.list_members(proposal.volumes, self.slot)) == 1:
                 return Offer(view=self.view, has_save=has_save)
             part = self._get_own_part()
@@ -388,6 +444,13 @@ class Watcher:
                 held=frozenset(disk.shorten(path) for path in files if previous.get(path) == files[path].version),
                 has_finished=self.has_finished,
             )
+
+    def _list_last_whole_save(self) -> list[str]:
+        if self.newest is None:
+            return []
+        if self.newest.may_be_torn:
+            return list(self._kept)
+        return [path for path, save in self._disk.journal.saves.items() if save.checkpoint == self.newest.checkpoint]
 
     def hold(self, assignment: Assignment) -> bool:
         disk = self._disk
@@ -430,6 +493,7 @@ class Watcher:
         journal.newest = part.checkpoint
         journal.is_refilled = False
         journal.unused = set()
+        self.unlimited_save = self._find_unlimited_save(candidate.files)
         place = self.name or part.root
         reason = candidate.proposal.save.reason
         logger.info("found checkpoint %s in %s, because %s", part.checkpoint, place, reason)
@@ -443,20 +507,41 @@ class Watcher:
     @property
     def _stores_older_saves(self) -> bool:
         """A persistent volume keeps them by itself, and `checkpoint.keep` is the user's limit for the store."""
-        return self._follows_script and len(self.members) == 1 and not self._disk.is_persistent(self._disk.base)
+        return self._keep.follows_script and len(self.members) == 1 and not self._disk.is_persistent(self._disk.base)
 
-    def _drop_replaced_saves(self, files: dict[str, FileEntry], kept: Sequence[str]) -> dict[str, FileEntry]:
-        """Leave out a framework's older saves, such as `checkpoint-100`, unless the store must keep them."""
+    def _drop_replaced_saves(
+        self, files: dict[str, FileEntry], kept: Sequence[str], new_saves: dict[str, SaveRecord]
+    ) -> dict[str, FileEntry]:
+        """Leave out the older saves that the store need not keep, unless a link such as `best` leads to them.
+
+        These are those of a framework, such as `checkpoint-100`, and with `keep` also a loop's `epoch-3.pt`.
+        """
         if self._stores_older_saves:
             return files
         saves = self._disk.journal.saves
         replaced = {path for path, save in saves.items() if save.kind is SaveKind.FRAMEWORK}
+        if not self._keep.follows_script:
+            declared = {path: save for path, save in saves.items() if save.kind is SaveKind.DECLARED}
+            replaced |= list_older_numbered_saves(declared | new_saves, self._keep.last)
+        targets = (os.path.realpath(path) for path, entry in files.items() if entry.version.link)
+        replaced -= {find_container(target, replaced) for target in targets}
         remaining = {}
         for path, entry in files.items():
             save = find_container(path, replaced)
             if save is None or entry.version.modified_ns > saves[save].modified_ns or is_within_any(path, kept):
                 remaining[path] = entry
         return remaining
+
+    def _find_unlimited_save(self, files: dict[str, FileEntry]) -> str:
+        """Undeclared files such as `fold-3.pt` may be results, so `keep` must not remove them."""
+        if self._keep.follows_script:
+            return ""
+        declared = {path for path, save in self._disk.journal.saves.items() if save.kind >= SaveKind.DECLARED}
+        steps: dict[str, set[int]] = {}
+        for path, entry in files.items():
+            if entry.role.is_saved and find_container(path, declared) is None:
+                steps.setdefault(mask_numbers(self._disk.shorten(path)), set()).add(entry.step)
+        return min((name for name in steps if len(steps[name]) > self._keep.last), default="")
 
     def _assign_to_stage(self, proposal: Proposal) -> dict[str, TrainingStage]:
         """Return all stages so far, with a declared save as the newest checkpoint of the last one."""
@@ -500,7 +585,11 @@ class Watcher:
         kind = save.kind if proposal.stages else min(save.kind, SaveKind.DECLARED)
         is_stored_while_kept = kind is SaveKind.FRAMEWORK and self._stores_older_saves
         record = SaveRecord(kind, proposal.checkpoint, max(saved.values(), default=0), is_stored_while_kept)
-        saves = disk.journal.saves | dict.fromkeys(paths, record)
+        # A save that only other pods have gets no time, so that its absence here does not count as a deletion.
+        present = saved.keys() | list_ancestors(saved)
+        saves = disk.journal.saves | {
+            path: record if path in present else record._replace(modified_ns=0) for path in paths
+        }
         offset = proposal.stages[-1].offset if proposal.stages and proposal.is_of_stage else 0
         part = replace(
             self._describe_empty_part(),
@@ -514,27 +603,58 @@ class Watcher:
             prefers_newest=self.activity.uses_ray or rules.UNKNOWN_VOLUME in proposal.volumes,
             stages=tuple(candidate.stages.values()),
             is_confirmed=save.is_confirmed,
+            may_be_torn=save.may_be_torn,
             saved_step=save.saved_step,
             observed_step=save.observed_step,
             script_step=None if save.step is None else save.step - offset,
             excess_steps=proposal.excess_steps,
             digests=candidate.digests,
         )
-        return self._fill_part(part, files)
+        return self._fill_part(part, files, candidate.files)
 
-    def _fill_part(self, part: CheckpointPart, files: dict[str, FileEntry]) -> CheckpointPart:
-        """Give a part its files by name, with the facts that a restore needs about them."""
+    def _fill_part(self, part: CheckpointPart, files: dict[str, FileEntry], on_volume: Iterable[str]) -> CheckpointPart:
+        """Give a part its files by name, with the facts that a restore needs about them.
+
+        `on_volume` has the paths of the files that all pods on the volume store.
+        """
         disk = self._disk
+        listing = self.tracker.scan.listing
+        entries = {}
+        for name, entry in sorted(files.items()):
+            path = part.get_path(name)
+            entries[name] = replace(entry, mode=disk.modes.get(path, DEFAULT_MODE)) if path in listing else entry
         paths = map(part.get_path, files) if disk.inputs else ()
+        unlisted = disk.inputs.keys() - listing.keys()
         part = replace(
             part,
-            files=dict(sorted(files.items())),
+            files=entries,
+            directories=self._list_directories(on_volume, is_final=part.is_final),
+            deleted_inputs={path: disk.inputs[path] for path in sorted(unlisted) if not os.path.lexists(path)},
             marks=disk.journal.marks,
             workspace=disk.workspace,
             replaced_inputs={path: disk.inputs[path] for path in paths if path in disk.inputs},
             unused=tuple(disk.journal.unused) if part.token == NO_CHECKPOINT else (),
         )
         return self._signer.sign_part(part, disk.journal.roots)
+
+    def _list_directories(self, paths: Iterable[str], *, is_final: bool) -> dict[str, int]:
+        """Return the directories with their modes that have one of some files, or that have no file at all.
+
+        One with only the job's inputs is left out, and so is that of a save that is left out or has just begun.
+        """
+        disk = self._disk
+        needed = list_ancestors([*paths, *self.tracker.list_unstorable()])
+        occupied = list_ancestors(self.tracker.scan.listing)
+        directories = {}
+        for path, mode in sorted(disk.directories.items()):
+            save = find_container(path, disk.journal.unfinished) or find_container(path, disk.journal.saves)
+            if save is None and not is_final:
+                save = self._declarations.find_entry(path)
+            is_empty = path not in occupied and (save is None or save in needed)
+            is_own_duty = self.slot == self.members[0] or disk.is_apart(path)
+            if is_own_duty and (path in needed or is_empty):
+                directories[path] = mode
+        return directories
 
     def _describe_empty_part(self) -> CheckpointPart:
         return CheckpointPart(
@@ -564,21 +684,35 @@ class Watcher:
             if files is None or not disk.base:
                 return None
             self.tracker.previous = files
-            if len(self.members) > 1:
-                files = self._select_share(files, own, is_final=is_final)
             base = self._describe_empty_part()
             if self.newest is not None:
                 base = own or replace(self.newest, slots=base.slots, nodes=base.nodes, world_size=base.world_size)
-            files = self._drop_replaced_saves(files, [self.name or base.root, *self._kept])
+            base = replace(base, is_final=is_final, final_attempt=disk.journal.final_attempt if is_final else 0)
+            kept = [self.name or base.root, *self._kept]
+            files = on_volume = self._drop_replaced_saves(files, kept, {})
+            if len(self.members) > 1:
+                files = self._select_share(files, own, is_final=is_final)
+            self.large_directory = self._find_large_directory(files)
             if base.root in disk.journal.roots:
                 files = {path.removeprefix(f"{base.root}/"): entry for path, entry in files.items()}
-            return self._fill_part(replace(base, is_final=is_final), files)
+            return self._fill_part(base, files, on_volume)
 
     def _list_final_files(self) -> dict[str, FileEntry]:
         journal = self._disk.journal
-        in_any_pod = list(map(self._disk.expand, self.orders.unfinished))
-        restores_save = journal.has_unfinished_save or bool(in_any_pod)
-        return self.tracker.describe_final_update([*journal.unfinished, *in_any_pod], restores_save=restores_save)
+        return self.tracker.describe_final_update(list(journal.unfinished), restores_save=journal.has_unfinished_save)
+
+    def _find_large_directory(self, files: dict[str, FileEntry]) -> str:
+        """A dataset or an environment would be stored once for each pod, and be fetched by each new one."""
+        disk = self._disk
+        saves = {*disk.journal.saves, *disk.journal.written, *self.activity.written}
+        sizes = Counter[str]()
+        for path, entry in files.items():
+            if find_container(path, saves) is None:
+                sizes[path.rpartition("/")[0]] += entry.version.size_bytes
+        if sizes.total() <= LARGE_MIRROR_BYTES:
+            return ""
+        root = disk.find_root(max(sizes, key=sizes.__getitem__)) or disk.base
+        return find_largest_directory(root, {path: size for path, size in sizes.items() if is_within(path, root)})
 
     def _select_share(
         self, files: dict[str, FileEntry], own: CheckpointPart | None, *, is_final: bool
@@ -607,6 +741,5 @@ class Watcher:
             has_done_nothing = not self.tracker.has_written and not self.activity.steps and self.newest is None
             if has_done_nothing and not any(version.size_bytes for version in self.tracker.scan.listing.values()):
                 # The script may have refused the empty files of an earlier attempt.
-                self._disk.journal.unused.update(
-                    root for root, is_whole in self._disk.journal.roots.items() if is_whole
-                )
+                whole = (root for root, is_whole in self._disk.journal.roots.items() if is_whole)
+                self._disk.journal.unused.update(root for root in whole if not self._disk.is_persistent(root))

@@ -69,7 +69,8 @@ class RetentionPolicy(Schema):
 
     last: Annotated[int, bounded(2, 1000)] = 3
     """The number of most recent checkpoints to keep in the store. Of the checkpoints saved right after an evaluation,
-    the one with the lowest evaluation loss is also kept, and so are pinned ones. A versioned bucket needs a lifecycle
+    the one with the lowest evaluation loss is also kept, and so are pinned ones. Each keeps only this many of the
+    numbered saves that `pattern` or `completionMarker` declares. A versioned bucket needs a lifecycle
     rule to free the space of deleted checkpoints."""
     every_steps: Annotated[int, bounded(0, 10**9)] = 0
     """Permanently keeps the first checkpoint at or after each multiple of this number of steps. 0 disables this."""
@@ -130,8 +131,8 @@ class Checkpoint(Schema):
     becomes `CIUIC_RESUME_FROM`. Saves that a supported framework reports always count."""
     exclude: Annotated[tuple[_PathPattern, ...] | None, Field(min_length=1, max_length=32)] = None
     """Glob patterns for files and directories that are never uploaded, restored or moved, such as `cache` or
-    `data/*.bin`. A pattern with a slash is matched against the path relative to the checkpoint directory, and any other
-    against each name."""
+    `data/*.bin`. A pattern with a slash is matched against the path relative to the checkpoint directory, or to the
+    working directory of `run`, and any other against each name."""
     completion_marker: Annotated[
         str | None,
         checked(

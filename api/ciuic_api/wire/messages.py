@@ -437,6 +437,8 @@ class ResumeEvidence(Message, frozen=True, kw_only=True):
     checkpoint: CheckpointId
     is_confirmed: bool = False
     """Whether the save was seen to finish. Otherwise its files had merely stopped changing."""
+    may_be_torn: bool = False
+    """Whether a failure has followed the save so soon that nothing shows whether it was finished."""
     was_read: bool | None = None
     """Whether the hook has seen a process in this pod load the checkpoint, or None if a load may have gone
     unnoticed."""
@@ -1031,12 +1033,16 @@ class Directive(Message, frozen=True, kw_only=True):
     finish: bool = False
     """Whether the job has finished and the agent must exit with code 0."""
     outcome: FinalState | None = None
-    """The result that slot 0 writes to the run's archive."""
+    """The job's result. Slot 0 writes it to the run's archive."""
     failed_pods: tuple[tuple[int, int], ...] = ()
     """The attempt and the slot of each recent failure. Only slot 0 gets them, and keeps these logs when it trims the
     archive."""
     step_origin: int = 0
     """The job's step at which the counted steps of this attempt begin."""
+
+    @property
+    def is_complete(self) -> bool:
+        return self.outcome is not None and self.outcome.state == "Complete"
 
 
 encode = msgspec.json.Encoder().encode

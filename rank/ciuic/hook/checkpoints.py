@@ -571,9 +571,16 @@ class CheckpointEvents:
             self._update(
                 open_saves=open_saves,
                 is_saving_state=is_state or self._observations.is_saving_state,
+                background_step=self._find_background_step(),
                 written=self._add_written([path]),
             )
             self._step_at_last_save = self._job_step
+
+    def _find_background_step(self) -> int | None:
+        saves = self._begun.values()
+        if not all(save.is_background for save in saves):
+            return None
+        return min((save.observed_step or 0 for save in saves), default=None)
 
     def _is_in_saved_step(self) -> bool:
         """Return whether a plain loop has saved its state since its last step, so that further files belong to that
@@ -754,9 +761,14 @@ class CheckpointEvents:
             begun = self._begun.get(path)
             open_saves = self._close_save(path)
             self._begun = {other: save for other, save in self._begun.items() if other in open_saves}
+            still_open = {
+                "open_saves": open_saves,
+                "is_saving_state": bool(self._begun),
+                "background_step": self._find_background_step(),
+            }
             # If the framework reports its checkpoints, anything else is another file.
             if begun is None or (scope is Scope.FILES and self._is_reporting_stage):
-                self._update(open_saves=open_saves, is_saving_state=bool(self._begun))
+                self._update(**still_open)
                 return
             job_step = None if step is None else self.to_job_step(step)
             save = replace(begun, scope=scope, step=job_step, kept=tuple(map(_resolve, kept)))
@@ -765,7 +777,7 @@ class CheckpointEvents:
             save = replace(save, finished_at=time.monotonic(), defect=Finding(*defect) if defect else None)
             # If another save is open, the state has been read again for that one.
             digest = None if open_saves else self.describe_state()
-            self._update(open_saves=open_saves, is_saving_state=bool(self._begun), save=save, digest=digest)
+            self._update(**still_open, save=save, digest=digest)
             self._has_unsecured_save = True
         if open_saves and scope is not Scope.FILES:
             # A later asynchronous save is already running, and it will replace the pointer files of this one.

@@ -175,6 +175,8 @@ class Observations:
     """The paths of the saves that have begun and have not finished. A save that failed stays open."""
     is_saving_state: bool = False
     """Whether one of them is a checkpoint, as opposed to a file such as a cache of features."""
+    background_step: int | None = None
+    """The step at which the oldest open checkpoint began, if threads write all of them while training goes on."""
     marks: tuple[str, ...] = ()
     """Facts about stages that later attempts need: `finished/<identity>`, or `repeated/<identity>` after a twin."""
     save: Save | None = None

@@ -157,10 +157,7 @@ async def test_torn_file_of_an_unknown_program_is_restored_without_a_store(job: 
     await job.execute("write('ckpt.bin', 'step 50'); write('train.log', 'started\\n')")
     await job.pods[0].wait_for_log("found checkpoint 1.a1")
     await job.execute("stream = open(root / 'ckpt.bin', 'w'); stream.write('torn'); stream.flush()")
-    # The proof of an unfinished save is a scan that has found its file open.
-    report = await job.server.wait_for_report(0, "any report", lambda r: r.attempt == 1)
-    await job.server.wait_for_report(0, "several scans", lambda r: r.sequence > report.sequence + 16)
-    assert await job.stop_ranks() == {first}
+    assert await job.stop_ranks() == {first, CheckpointId(2, 1)}, "only a failed load can show that the file is torn"
     await job.start(first)
     await job.wait_for_training("{root}/ckpt.bin")
     await job.execute("assert open(origin).read() == 'step 50'")

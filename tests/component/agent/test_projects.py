@@ -141,6 +141,7 @@ async def test_last_version_has_the_files_of_all_attempts_but_no_inputs(job: Job
     assert [rank.exit_code for rank in report.ranks] == [0]
     assert report.checkpoint_use is not None and not report.checkpoint_use.has_no_outputs
     assert job.list_files() == {
+        ".cache/big",
         "first.txt",
         "link",
         "out/checkpoint-5/model.bin",

@@ -174,7 +174,7 @@ def test_large_results_do_not_pass_through_the_pod(run: Run, monkeypatch: pytest
     writer = copy.copy(run.store)
     writer._pool = TransferPool(2)
     Publisher(run.open("job"), writer, run.prefix, "job", lambda: None).publish()
-    assert (sum(reads) <= 102) == can_copy
+    assert (sum(reads) <= 102 + 2 + 2 * 4096) == can_copy  # The start of each file is checked for credentials.
     assert all(run.store.get(f"{run.prefix}/results/{name}")[0] == data for name, data in files.items())
     assert not run.store.list_incomplete_uploads(f"{run.prefix}/")
 

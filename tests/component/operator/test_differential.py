@@ -114,6 +114,12 @@ def test_late_pod_is_delayed(get_comparison: Compare, program: Program) -> None:
     assert "this pod starts late" in get_comparison(program).healthy.ours.log
 
 
+@for_programs("used_volume")
+def test_script_that_refuses_its_used_volume_is_told_to_overwrite(get_comparison: Compare, program: Program) -> None:
+    ours = get_comparison(program).killed.ours
+    assert "run/log.jsonl" in ours.results and "option to overwrite" in ours.log, ours.log
+
+
 @for_programs("numbered_files")
 def test_each_save_is_stored_only_once(get_comparison: Compare, program: Program) -> None:
     stored = get_comparison(program).healthy.ours.stored

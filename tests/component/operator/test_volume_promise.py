@@ -27,7 +27,7 @@ from tools.processes.api_server import ApiServer
 from tools.processes.operator_process import operator_process
 
 SEEDS = range(60)
-SLOW_SEEDS = (0, 2, 3, 5, 10, 12, 16, 19, 20, 24, 27, 29)
+SLOW_SEEDS = (0, 2, 3, 5, 6, 10, 12, 17, 19, 21, 35, 41)
 MAX_CONCURRENT_PROGRAMS = 6
 
 Compare = Callable[[int], list[str]]

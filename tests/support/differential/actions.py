@@ -25,6 +25,9 @@ STEP_SECONDS = 0.2
 STEPS_PER_ATTEMPT = 10_000
 MAPPED_BYTES = 8192
 LINK_PREFIX = "a link to "
+NEIGHBOR_REQUEST = "request-for-the-neighbor"
+SLOW_START = "<one half of a slow save>"
+PRIVATE_PREFIX = "experiment"
 WRITER = 'exec 3>"$0"; printf %s "$1" >&3; echo; read -r line || exec sleep 3600; printf %s "$2" >&3'
 """A background process that writes the second half of its file on request. It outlives a rank that never asks."""
 
@@ -33,6 +36,10 @@ def publish(path: Path, text: str) -> None:
     staged = path.with_name(f"{path.name}.new")
     staged.write_text(text)
     staged.replace(path)
+
+
+def describe_private(name: str) -> dict[str, str]:
+    return {name: "mode 755", f"{name}/weights": "mode 700", f"{name}/key": "mode 600"}
 
 
 class Rank:
@@ -78,6 +85,24 @@ class Rank:
         self._step += 1
         if self._has_steps:
             progress.step(self._step)
+
+    def wait_for_scan(self, entry: str) -> None:
+        """Return once this pod's agent has begun and finished a scan. On a busy host, scans are seconds apart.
+
+        The agent records each match of the pattern, such as `entry`. Without a step, that becomes no checkpoint.
+        """
+        if self._store is None:
+            return
+        (OUT / entry).write_text("probe")
+        while not self._is_recorded(entry):  # This scan may have begun before the call.
+            time.sleep(POLL_SECONDS)
+        (OUT / entry).unlink()
+        while self._is_recorded(entry):
+            time.sleep(POLL_SECONDS)
+
+    def _is_recorded(self, entry: str) -> bool:
+        journals = Path().glob(f".ciuic-{OUT}/*/{self.number}/journal.json")
+        return any(str(OUT.resolve() / entry) in json.loads(path.read_text())["untaken"] for path in journals)
 
     def mark_oldest_version(self) -> None:
         """Record the directory. No file may go back further once `train_until_stored` has returned."""
@@ -127,6 +152,10 @@ class Rank:
 
             self._finishers[name] = finish
 
+    def begin_slow_write(self, name: str) -> None:
+        """Begin a file in the background, and never finish it."""
+        self.begin_write(name, 2 * SLOW_START, is_background=True)
+
     def finish_write(self, name: str) -> None:
         self._finishers.pop(name)()
 
@@ -149,6 +178,25 @@ class Rank:
             shutil.rmtree(path, ignore_errors=True)  # Another rank may be deleting it too.
         else:
             path.unlink(missing_ok=True)
+
+    def make_private(self, name: str) -> None:
+        """Create a directory with an empty one and a file that only the user can read."""
+        for part, content in describe_private(name).items():
+            self._remember(part, content)
+        (OUT / name).mkdir(exist_ok=True)
+        (OUT / name).chmod(0o755)
+        (OUT / name / "weights").mkdir(0o700, exist_ok=True)
+        os.close(os.open(OUT / name / "key", os.O_WRONLY | os.O_CREAT, 0o600))
+
+    def wait_for_neighbor(self, name: str, text: str) -> None:
+        """Let a program outside the job write a file. The plain run does that itself."""
+        if self._store is None:
+            self.write(name, text)
+            return
+        request = self._records / NEIGHBOR_REQUEST
+        publish(request, json.dumps([name, text]))
+        while request.exists():
+            time.sleep(POLL_SECONDS)
 
     def append(self, name: str, line: str) -> None:
         with (OUT / name).open("a") as file:

@@ -148,7 +148,9 @@ CURRENT_PROGRAMS = (
     # Programs that train, without PyTorch.
     Program("clock_seed", "9", directory=None, varying=("run-*", "orders.txt"), suite=SLOW),
     Program("csv_logger", "28", suite=SLOW),
-    Program("empty_directory", "5", directory="run", can_gain=True, extra_restarts=1),
+    Program("empty_directory", "5", directory="run", can_gain=True, extra_restarts=1, storage=Storage.DISKS),
+    # A volume may have other writers, so both jobs find their used directory.
+    Program("used_volume", "5", script="empty_directory.py", directory="run", max_restarts=1, suite=SLOW),
     Program("gan", "27", suite=SLOW),
     Program("lock_file", "7"),
     Program("loss_spike", "115"),

@@ -15,7 +15,9 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+from ciuic_agent.saves.ownership import LAST_WRITES_NS
 from ciuic_api.names import LABEL_SLOT, SPARE
+from tests.support.checkpoint_files import write_file
 from tests.support.differential import actions
 from tests.support.differential.generator import (
     AFTER_SAVE,
@@ -46,6 +48,8 @@ def read_files(directory: Path) -> Files:
         name = str(path.relative_to(directory))
         if path.is_symlink():
             files[name] = f"{actions.LINK_PREFIX}{path.readlink()}"
+        elif name.startswith(actions.PRIVATE_PREFIX):
+            files[name] = f"mode {path.stat().st_mode & 0o777:o}"
         elif path.suffix == ".db":
             files[name] = _read_rows(path)
         elif path.is_file() and not name.endswith(SQLITE_SUFFIXES):
@@ -89,6 +93,18 @@ class Side:
     def list_records(self, attempt: int, label: str) -> list[Path]:
         """Return the path of a record for each rank."""
         return [self.directory / f"attempt-{attempt}" / f"{label}-{slot}" for slot in range(self.program.pods)]
+
+    def write_as_neighbor(self, files: Files) -> None:
+        for name, text in files.items():
+            write_file(self.disks[0] / actions.OUT / name, text)
+
+    async def serve_as_neighbor(self) -> None:
+        """Write the files that the program asks for. This process is none of the job's."""
+        while True:
+            for request in self.directory.glob(f"attempt-*/{actions.NEIGHBOR_REQUEST}"):
+                self.write_as_neighbor(dict([json.loads(request.read_text())]))
+                request.unlink()
+            await asyncio.sleep(actions.POLL_SECONDS)
 
     async def wait_for_records(self, attempt: int, label: str) -> None:
         paths = self.list_records(attempt, label)
@@ -149,6 +165,7 @@ async def run_job(api: ApiServer, ours: Side) -> None:
     try:
         async with asyncio.TaskGroup() as group:
             kubelet = group.create_task(pods.run(POLL_SECONDS))
+            neighbor = group.create_task(ours.serve_as_neighbor())
             for number, attempt in enumerate(program.attempts, 1):
                 if attempt.stop is not Stop.CRASH:
                     await ours.wait_for_records(number, "waiting")
@@ -156,6 +173,7 @@ async def run_job(api: ApiServer, ours: Side) -> None:
                     await _remove_pod(ours, job, pods, attempt)
                 await ours.wait_for_records(number + 1, "started")
             kubelet.cancel()
+            neighbor.cancel()
     except Exception as error:
         error.add_note(f"{ours.directory}\n{pods.log()}\n{job.status()}")
         raise
@@ -174,7 +192,7 @@ def _build_spec(ours: Side, disk: Path, store: Path) -> dict[str, Any]:
         "command": ours.build_command(str(store)),
         "checkpoint": {"path": "pvc://store/runs", "directory": str(disk / actions.OUT), **program.checkpoint},
     }
-    if program.storage is Storage.SHARED:
+    if program.storage.is_lasting:
         container = {"name": "trainer", "volumeMounts": [{"name": "data", "mountPath": str(disk)}]}
         volume = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
         spec["podTemplate"] = {"spec": {"containers": [container], "volumes": [volume]}}
@@ -189,7 +207,10 @@ async def _remove_pod(ours: Side, job: LiveJob, pods: Pods, attempt: Attempt) ->
     else:
         job.api.write("DELETE", f"/api/v1/namespaces/{job.namespace}/pods/{name}", {})
         await eventually("the pod has ended", lambda: name not in pods.agents, pause=0.1)
-    if ours.program.storage is not Storage.SHARED:
+    if attempt.edits and attempt.stop is Stop.LOST_NODE:
+        await asyncio.sleep(LAST_WRITES_NS / 1e9)  # Until then, a change may be the last write of the lost script.
+    ours.write_as_neighbor(attempt.edits)
+    if not ours.program.storage.is_lasting:
         shutil.rmtree(ours.disks[attempt.slot])
         ours.disks[attempt.slot].mkdir()
     pods.has_capacity = True
@@ -232,24 +253,23 @@ def list_differences(
     program: Program, attempt: Attempt, found: list[Files], volume: Files, history: History
 ) -> list[str]:
     """Compare what each pod has found after a stop with what a volume has."""
-    has_lost_disk = attempt.stop is Stop.LOST_NODE and program.storage is not Storage.SHARED
-    # Other disks follow the lost one. On a shared volume, the lost agent may have last seen a file of a save open.
-    may_undo_saves = has_lost_disk or (attempt.stop is Stop.LOST_NODE and program.declaration is Declaration.PATTERN)
+    has_lost_disk = attempt.stop is Stop.LOST_NODE and not program.storage.is_lasting
     differences = []
     for slot, files in enumerate(found):
         for name in sorted({*files, *volume}):
             content = files.get(name)
-            may_be_older = name in attempt.unfinished
+            may_be_older = name in attempt.unfinished and name not in attempt.edits
             if program.storage is Storage.DISKS and get_writer(name) != slot:
                 if content is None:  # A pod may get copies of the other pod's files, which a volume would not have.
                     continue
                 may_be_older = True
             elif has_lost_disk and slot == attempt.slot:
                 may_be_older = True
-            elif may_undo_saves:
+            elif has_lost_disk:  # The other disks follow the lost one.
                 may_be_older |= name in AFTER_SAVE or any(name in save for save in program.saves)
             is_older = may_be_older and history.includes(name, content, volume.get(name))
-            if content != volume.get(name) and not is_older:
+            was_never_stored = content is None and name in attempt.unfinished and volume.get(name) == actions.SLOW_START
+            if content != volume.get(name) and not is_older and not was_never_stored:
                 differences.append(f"pod {slot} finds {content!r} in {name}, and a volume has {volume.get(name)!r}")
     if has_lost_disk and program.declaration is not Declaration.NONE:
         differences += _check_newest_save(program, found)
@@ -278,6 +298,7 @@ async def compare_with_volume(api: ApiServer, program: Program, directory: Path)
     differences = []
     for number, attempt in enumerate(program.attempts, 1):
         await run_plain_attempt(plain, number, ours.list_records(number, "found"))
+        plain.write_as_neighbor(attempt.edits)
         history.add_attempt(plain, number)
         volume = merge_own_files([read_files(disk / actions.OUT) for disk in plain.disks])
         found = [read_files(path) for path in ours.list_records(number + 1, "found")]

@@ -5,6 +5,8 @@ import signal
 from dataclasses import dataclass, field
 from enum import Enum
 
+from tests.support.differential.actions import PRIVATE_PREFIX
+
 SECOND_RANK = "-rank1"
 """The names that rank 1 writes contain this, and no others do."""
 AFTER_SAVE = ("latest", "best.pt", "saving.flag")
@@ -23,8 +25,13 @@ class Stop(Enum):
 
 class Storage(Enum):
     DISK = "one pod"
+    VOLUME = "one pod with a volume"
     DISKS = "two pods with a disk each"
     SHARED = "two pods with a shared volume"
+
+    @property
+    def is_lasting(self) -> bool:
+        return self in (Storage.VOLUME, Storage.SHARED)
 
 
 class Declaration(Enum):
@@ -60,6 +67,10 @@ class Habit(Enum):
     LOGS = "logs"
     SQLITE = "SQLite"
     MAPPED = "a mapped file"
+    ANSWERS = "results that are appended between saves"
+    OVERLAP = "a slow save that overlaps the others"
+    PRIVATE = "an empty directory and modes"
+    NEIGHBOR = "a second writer during and between attempts"
 
 
 class Point(Enum):
@@ -79,7 +90,9 @@ class Attempt:
     """The pod that crashes or is removed."""
     exit_code: int | None = None
     unfinished: set[str] = field(default_factory=set)
-    """The files that may go back, because their save is provably unfinished or was last seen so."""
+    """The files that may go back, because their save is provably unfinished."""
+    edits: dict[str, str] = field(default_factory=dict)
+    """The files that somebody else writes after the pod has gone."""
 
 
 @dataclass
@@ -95,7 +108,7 @@ class Program:
 
     @property
     def pods(self) -> int:
-        return 1 if self.storage is Storage.DISK else 2
+        return 1 if self.storage in (Storage.DISK, Storage.VOLUME) else 2
 
     @property
     def checkpoint(self) -> dict[str, str]:
@@ -126,7 +139,12 @@ class _Generator:
         if declaration is Declaration.MARKER and not layout.has_directories:
             layout = Layout.NEW_DIRECTORIES if layout.has_new_names else Layout.SAME_DIRECTORY
         habits = {habit for habit in Habit if self._flip(0.7 if habit is Habit.STEPS else 0.45)}
-        storage = self._random.choice([Storage.DISK, *Storage])
+        storage = self._random.choice([Storage.DISKS, *Storage])
+        habits.discard(Habit.NEIGHBOR)
+        if storage.is_lasting and seed % 4:
+            habits.add(Habit.NEIGHBOR)
+        if Habit.STEPS not in habits or declaration is Declaration.NONE or not layout.has_new_names:
+            habits.discard(Habit.OVERLAP)
         self._program = Program(storage, declaration, layout, habits)
         self._journal_mode = self._random.choice(["DELETE", "WAL"])
         self._lines: list[str] = []
@@ -152,12 +170,14 @@ class _Generator:
             points += [Point.HANDLER] * 3
         attempt = Attempt(stop, self._random.choice(points), self._random.randrange(self._program.pods))
         self._program.attempts.append(attempt)
+        self._add_beginning(attempt)
         # Without steps, each stored save takes a quiet period.
         stored_saves = self._random.randint(stop is Stop.LOST_NODE, 2 if self._has(Habit.STEPS) else 1)
         for index in range(stored_saves + self._random.randint(0, 2)):
             self._add_training(is_awaited=index < stored_saves)
             self._add_save(attempt, is_awaited=index < stored_saves)
         self._add_training()
+        self._add_answers()
         if attempt.point is Point.HANDLER:
             attempt.exit_code = self._random.choice(HANDLER_CODES)
             self._add("def save_and_exit():")
@@ -172,16 +192,48 @@ class _Generator:
         if stop is Stop.CRASH:
             attempt.exit_code = self._random.choice(CRASH_CODES)
             self._add(f"rank.exit({attempt.exit_code:d})", attempt.slot)
-        if self._may_be_killed_after_close(attempt):
-            attempt.unfinished |= {*self._program.saves[-1], *AFTER_SAVE}
+        elif self._has(Habit.NEIGHBOR):
+            edited = [*self._name_neighbor_files(), *list(self._program.saves[-1])[: 2 - self._program.pods]]
+            attempt.edits = {name: f"<somebody has replaced {name}>" for name in edited}
         self._add(f"rank.wait_for_stop({'save_and_exit' if attempt.point is Point.HANDLER else ''})")
 
-    def _may_be_killed_after_close(self, attempt: Attempt) -> bool:
-        """An agent polls, so it cannot tell whether a kill came just before the end of a long write or just after."""
+    def _add_beginning(self, attempt: Attempt) -> None:
         program = self._program
-        is_killed = program.pods > 1 or attempt.exit_code is None or attempt.exit_code < 0
-        is_seen_open = self._has(Habit.BACKGROUND) and not self._has(Habit.RENAMES)
-        return is_killed and is_seen_open and program.declaration is Declaration.PATTERN
+        self._add_answers()
+        for slot, tag in self._list_ranks() if self._has(Habit.PRIVATE) else ():
+            self._add(f"rank.make_private('{PRIVATE_PREFIX}{tag}')", slot)
+        if not self._has(Habit.OVERLAP):
+            return
+        self._add("rank.step()")
+        files = self._name_files(program.layout.value.format(800 + len(program.attempts)))
+        for name, slot in files.items():
+            self._add(f"rank.begin_slow_write({name!r})", slot)
+        has_lost_disk = attempt.stop is Stop.LOST_NODE and not program.storage.is_lasting
+        if has_lost_disk or program.declaration is Declaration.MARKER:
+            attempt.unfinished.update(files)
+        # Two saves can be told apart only if a scan has seen the first one, and another scan a later step.
+        self._add_scan()
+        self._add("rank.step()")
+        self._add_scan()
+
+    def _add_scan(self) -> None:
+        self._add("rank.barrier()")
+        for slot, _ in self._list_ranks():
+            self._add(f"rank.wait_for_scan({self._program.layout.value.format(700 + slot)!r})", slot)
+        self._add("rank.barrier()")
+
+    def _add_answers(self) -> None:
+        for slot, tag in self._list_ranks() if self._has(Habit.ANSWERS) else ():
+            self._add(f"rank.append('answers{tag}.log', 'after save {len(self._program.saves)}')", slot)
+
+    def _name_neighbor_files(self) -> list[str]:
+        """Return the files of another experiment. Without a marker, some have the name of a save."""
+        program = self._program
+        names = ["baseline/model.bin", "notes.txt"]
+        if program.declaration is not Declaration.MARKER and program.layout is not Layout.SAME_DIRECTORY:
+            entry = program.layout.value.format(900).replace("last", "last-other")
+            names.append(f"{entry}/other.pt" if program.layout.has_directories else entry)
+        return names
 
     def _add_training(self, *, is_awaited: bool = False) -> None:
         """Add the steps before a save, and the other files that they write."""
@@ -226,15 +278,15 @@ class _Generator:
             written = self._random.randint(1, len(files) if has_marker else max(1, len(files) - 1))
         for name in list(files)[:written]:
             self._add_file(name, contents[name], files[name])
+        for name in self._name_neighbor_files() if self._has(Habit.NEIGHBOR) else ():
+            self._add(f"rank.wait_for_neighbor({name!r}, '<the neighbor has seen save {number}>')", 0)
         if point is not Point.AFTER:
-            is_open = False
             if point is Point.IN_FILE:
                 name = list(files)[written]
                 self._add_file(name, contents[name], files[name], is_cut_off=True)
-                is_open = program.layout.has_directories or not self._has(Habit.RENAMES)
             lacks_pod = len(set(list(files.values())[:written])) < program.pods
-            if has_marker or (program.declaration is Declaration.PATTERN and (is_open or lacks_pod)):
-                attempt.unfinished = {*files, *map(self._name_temporary, files), marker}
+            if has_marker or (program.declaration is Declaration.PATTERN and lacks_pod):
+                attempt.unfinished |= {*files, *map(self._name_temporary, files), marker}
             return
 
         self._add("rank.barrier()")

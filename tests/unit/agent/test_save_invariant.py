@@ -3,6 +3,7 @@
 - After any stop that the agent survives, the script finds its files as it left them, also on a new disk. Only a save
   that is provably unfinished is undone.
 - After a lost disk, all pods get the same version of each save.
+- On a disk that outlives the pod, the files of a second writer stay, whatever they are called.
 
 The script and the clock are simulated. The differential suite checks the same promise with real programs.
 """
@@ -44,6 +45,7 @@ class Program:
     name: str
     nodes: int
     is_shared: bool
+    is_lasting: bool
     write_seconds: int
     pause_seconds: int
     """The time between two files of a save, in which none is open."""
@@ -67,6 +69,7 @@ PROGRAMS = st.builds(
     name=st.lists(st.sampled_from(FIELDS), max_size=4).map("".join),
     nodes=st.sampled_from((2, 1)),
     is_shared=st.booleans(),
+    is_lasting=st.booleans(),
     write_seconds=st.sampled_from((3, 65, 600)),
     pause_seconds=st.sampled_from((3, 120)),
 )
@@ -78,8 +81,9 @@ class Run:
     job: SavingJob
     results: dict[str, str] = field(default_factory=dict)
     """The files of pod 0 that are no part of a save."""
+    neighbor_files: dict[str, str] = field(default_factory=dict)
     is_provably_saving: bool = False
-    """Whether the hook, an open file of a declared save, a missing marker or a missing part shows a save under way."""
+    """Whether the hook, a missing marker or a missing part shows a save under way."""
     saved_step: int = 0
     """The last save after which the ranks have moved on."""
 
@@ -93,6 +97,8 @@ class Run:
             job.script.write("train.log", f"{step}\n", "a", keep_open=Access.APPEND)
             job.script.write(f"result-{step}", "done")
             self.results |= {f"result-{step}": "done", "train.log": (job.script.root / "train.log").read_text()}
+            for slot, pod in enumerate(job.pods):
+                pod.script.write(f"answers-{slot}", f"step {step}\n", "a")
             yield
             job.step(step - 1)
             job.step(step, 9)
@@ -108,6 +114,15 @@ class Run:
             self.saved_step = step
             yield
 
+    def write_as_neighbor(self, text: str) -> None:
+        """Write beside the script. Without a marker, one file has the name of a save."""
+        names = ["baseline/model", "notes"]
+        if self.program.method != "marker":
+            names.append("save-of-neighbor")
+        for name in names if self.job.is_lasting else ():
+            self.job.script.write(name, f"{text} end")
+            self.neighbor_files[name] = f"{text} end"
+
     def _save(self, script: Script, step: int, slot: int) -> Iterator[None]:
         program = self.program
         if program.method == "framework":
@@ -116,14 +131,15 @@ class Run:
             if program.method == "hook":
                 script.begin_save(name)
             script.write(name, f"{step} begin", keep_open=Access.WRITE)
+            self.write_as_neighbor(name)
             self.job.wait(program.write_seconds)
-            self.is_provably_saving = program.method != "mirror"
+            may_lack_part = slot > 0 and program.method != "mirror" and step != SAVE_STEPS[0]
+            self.is_provably_saving = may_lack_part or program.method in ("framework", "marker", "hook")
             yield
             script.write(name, " end", "a")
             if program.method == "hook":
                 script.finish_save()
             self.job.wait(program.pause_seconds)
-            may_lack_part = slot > 0 and program.method != "mirror"
             self.is_provably_saving = may_lack_part or program.method in ("framework", "marker")
             yield
         if program.method == "framework":
@@ -137,6 +153,7 @@ def start(program: Program, directory: str) -> Run:
         Path(directory).resolve(),
         nodes=program.nodes,
         is_shared=program.is_shared,
+        is_lasting=program.is_lasting,
         checkpoint_pattern=pattern,
         completion_marker=marker,
     )
@@ -159,7 +176,7 @@ def merge_trees(job: SavingJob) -> dict[str, str]:
     merged = {}
     for slot, pod in enumerate(job.pods):
         for name, text in pod.read_files().items():
-            writer = 1 if name.endswith(("model-1", "optimizer-1")) else 0
+            writer = 1 if name.endswith(("model-1", "optimizer-1", "answers-1")) else 0
             if slot == writer:
                 merged[name] = text
     return merged
@@ -172,7 +189,7 @@ def play_until(run: Run, position: float) -> None:
 
 
 def leaves_older_saves_to_the_volume(program: Program) -> bool:
-    return program.method == "framework" and program.is_shared and program.nodes > 1
+    return program.method == "framework" and (program.is_shared or program.is_lasting)
 
 
 @settings(PROPERTY, max_examples=PROPERTY.max_examples // 3)
@@ -190,12 +207,15 @@ def test_success_stores_every_file(program: Program) -> None:
             check_saves(files)
         for step in SAVE_STEPS:
             assert any(program.describe_save(step).items() <= files.items() for files in checkpoints)
-        if program.method != "mirror":
+        if program.method != "mirror" and not (run.neighbor_files and program.method == "pattern"):
             steps = [step for step in job.list_steps() if step >= SAVE_STEPS[0]]
             assert steps == list(SAVE_STEPS), "once saves are seen, logs and results are no progress"
         expected = merge_trees(job)
         if leaves_older_saves_to_the_volume(program):
-            expected = run.results | program.describe_save(SAVE_STEPS[-1]) | {"final": "weights"}
+            older = {name for step in SAVE_STEPS for name in program.describe_save(step)}
+            expected = {name: expected[name] for name in expected.keys() - older} | program.describe_save(
+                SAVE_STEPS[-1]
+            )
         for slot in range(program.nodes):
             job.replace_pod(slot)
         job.start()
@@ -204,21 +224,27 @@ def test_success_stores_every_file(program: Program) -> None:
 
 @PROPERTY
 @given(PROGRAMS, st.floats(0, 1), st.booleans())
-def test_kill_leaves_what_a_volume_would_have(program: Program, position: float, loses_disks: bool) -> None:
+def test_kill_leaves_what_a_volume_would_have(program: Program, position: float, replaces_pods: bool) -> None:
     with tempfile.TemporaryDirectory() as directory:
         run = start(program, directory)
         job = run.job
         play_until(run, position)
         volume = merge_trees(job)
         job.stop(Ending.KILLED)
-        for slot in range(program.nodes) if loses_disks and not leaves_older_saves_to_the_volume(program) else ():
-            job.replace_pod(slot)
+        for slot in range(program.nodes) if replaces_pods else ():
+            job.replace_pod(slot, keeps_disk=job.is_lasting)
+        run.write_as_neighbor("between attempts")
+        volume |= run.neighbor_files
         job.start()
 
         found = merge_trees(job)
-        assert run.results.items() <= found.items()
+        assert run.results.items() <= found.items() and run.neighbor_files.items() <= found.items()
+        assert all(found[name] == text for name, text in volume.items() if name.startswith("answers"))
         if not run.is_provably_saving:
             assert found == volume
+            return
+        if program.method == "pattern" and found == volume:  # The neighbor's match has hidden the missing part.
+            assert run.neighbor_files
             return
         if program.method == "marker":  # Without a pattern, only the marker shows that a directory is a save.
             found = {name: text for name, text in found.items() if f"{name.partition('/')[0]}/DONE" in found}
@@ -235,7 +261,7 @@ def test_lost_pod_leaves_all_pods_the_same_save(program: Program, position: floa
         run = start(program, directory)
         job = run.job
         slot %= program.nodes
-        keeps_disk |= program.is_shared and program.nodes > 1
+        keeps_disk |= job.is_lasting
         play_until(run, position)
         job.replace_pod(slot, keeps_disk=keeps_disk)
         checkpoint = job.start()
@@ -245,10 +271,11 @@ def test_lost_pod_leaves_all_pods_the_same_save(program: Program, position: floa
             check_saves(job.read_stored(stored))
         if keeps_disk or slot != 0:
             assert run.results.items() <= trees[0].items()
+        assert run.neighbor_files.items() <= trees[0].items()
         if not run.saved_step:
             return
         assert checkpoint is not None and checkpoint.step >= run.saved_step
-        if program.method in DECLARED:
+        if program.method in DECLARED and not run.neighbor_files:
             assert job.pods[0].watcher.name == str(job.script.root / program.name_save(checkpoint.step))
         if not keeps_disk:
             step = max(step for step in SAVE_STEPS if step <= checkpoint.step)

@@ -14,11 +14,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from ciuic.ipc.checkpoint_directory import BatchDigest, Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import BatchDigest, Save, Scope, TrainingStage
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.peers import transfer
 from ciuic_agent.peers.group import PodGroup
-from ciuic_agent.saves import attempt, disk
+from ciuic_agent.saves import attempt, disk, watcher
 from ciuic_agent.saves.attempt import UNREACHABLE_PODS
 from ciuic_agent.saves.coordinator import SILENCE_SECONDS, Assignment
 from ciuic_agent.saves.plan import build_plan, open_stored
@@ -35,7 +35,7 @@ from ciuic_store.parts import FileEntry, FileVersion
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.retention import select_deletions
 from tests.support.checkpoint_files import read_tree, write_file
-from tests.support.saving_job import Pod, SavingJob
+from tests.support.saving_job import Pod, SavingJob, list_findings, save_state
 
 MIB = 2**20
 
@@ -43,22 +43,6 @@ MIB = 2**20
 @pytest.fixture(autouse=True)
 def no_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", lambda _: None)
-
-
-def save_state(job: SavingJob, step: int, name: str = "last.pt", size_bytes: int = 2) -> None:
-    """Save as `torch.save` does in rank 0, and go on training."""
-    job.step(step)
-    with job.script.saving(name):
-        job.script.write(name, str(step).ljust(size_bytes))
-    job.step(step + 1)
-
-
-def list_findings(job: SavingJob) -> list[str]:
-    saves = job.pods[0].saves
-    assert saves.attempt is not None
-    saves.attempt.watcher.heard_at = float("inf")
-    saves.attempt.use = saves.attempt._describe_use(job.script)
-    return [finding.cause for finding in saves.describe_use().findings]
 
 
 def write_old_file(path: Path, text: str) -> None:
@@ -218,7 +202,7 @@ def test_restored_directories_keep_the_order_of_their_times(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("later_steps", [0, 2])
 @pytest.mark.parametrize("loses_disk", [False, True])
-def test_declared_save_that_is_open_at_a_kill_is_undone_whole(
+def test_declared_save_that_is_open_at_a_kill_stays_until_the_job_falls_back(
     tmp_path: Path, later_steps: int, loses_disk: bool
 ) -> None:
     job = SavingJob(tmp_path, checkpoint_pattern="step-*")
@@ -229,29 +213,64 @@ def test_declared_save_that_is_open_at_a_kill_is_undone_whole(
         job.wait()
     for later in range(later_steps):  # A thread writes the save.
         job.step(31 + later)
+    before = job.pods[0].read_files()
     job.stop(Ending.KILLED)
     if loses_disk:
         job.replace_pod()
-    assert job.start() == CheckpointId(20, 1) and job.pods[0].read_files() == job.read_stored()
-    assert not (job.script.root / "step-30").exists()
+    assert job.start() == CheckpointId(30, 1) and job.pods[0].read_files() == before
+    assert (part := job.pods[0].watcher.newest) is not None and part.may_be_torn
+    job.end(Ending.FAILED)
+    assert job.start(at_most_step=29) == CheckpointId(20, 1) and not (job.script.root / "step-30").exists()
+    assert (part := job.pods[0].watcher.newest) is not None and not part.may_be_torn
+
+
+@pytest.mark.parametrize("keep", [None, RetentionPolicy(last=2, follows_script=False)])
+def test_each_pod_gets_the_save_before_one_that_may_be_torn(tmp_path: Path, keep: RetentionPolicy | None) -> None:
+    job = SavingJob(tmp_path, nodes=2, checkpoint_pattern="step-*", keep=keep)
+    job.step(10)
+    job.script.write("step-10/model", "whole")
+    job.wait()
+    job.step(11)
+    for step in (20, 30):
+        job.step(step)
+        job.script.write(f"step-{step}/model", "to", keep_open=Access.WRITE)
+        job.wait()
+        job.end()
+        job.replace_pod(1)
+        job.start()
+        assert job.pods[1].read_files().items() >= {"step-10/model": "whole", f"step-{step}/model": "to"}.items()
+        assert (part := job.pods[1].watcher.newest) is not None and part.saved_step is None
+
+
+@pytest.mark.parametrize("torn", ["", "to"])
+def test_machine_holds_the_version_before_one_that_may_be_torn(tmp_path: Path, torn: str) -> None:
+    job = SavingJob(tmp_path, is_lasting=True, checkpoint_pattern="last.pt", host="Machine", store=None)
+    job.step(10)
+    job.script.write("last.pt", "whole")
+    job.wait()
+    job.step(11)
+    job.step(20)
+    job.script.write("last.pt", torn)
+    job.end()
+    job.pods[0].saves.free_hidden_files(is_complete=False)
+    job.replace_pod(keeps_disk=True)
+    assert job.start(at_most_step=19) == CheckpointId(10, 1) and job.pods[0].read_files() == {"last.pt": "whole"}
 
 
 @pytest.mark.parametrize("later_steps", [0, 5])
-@pytest.mark.parametrize("has_closed", [False, True])
-def test_scan_between_a_kill_and_its_report_does_not_finish_a_save(
-    tmp_path: Path, has_closed: bool, later_steps: int
-) -> None:
+def test_scan_between_a_kill_and_its_report_does_not_confirm_a_save(tmp_path: Path, later_steps: int) -> None:
     job = SavingJob(tmp_path, checkpoint_pattern="last.pt")
     job.step(10)
     job.script.write("last.pt", keep_open=Access.WRITE)
     job.wait()
     for later in range(later_steps):  # A thread writes the save.
         job.step(11 + later)
-    job.script.interrupted = set() if has_closed else set(job.script.open_files)
+    job.script.interrupted = set(job.script.open_files)
     job.script.open_files.clear()
     job.wait()
+    assert not job.list_steps()
     job.end()
-    assert job.list_steps() == [10] * has_closed
+    assert (part := job.pods[0].watcher.newest) is not None and part.may_be_torn
 
 
 def test_pod_that_has_failed_long_before_the_restart_takes_part_in_the_last_checkpoint(
@@ -297,19 +316,6 @@ def test_marker_counts_although_the_lost_pod_has_not_seen_it(tmp_path: Path, has
     job.replace_pod(keeps_disk=True)
     job.start()
     assert job.pods[0].read_files()["last/model"] == ("new" if has_marker else "old")
-
-
-@pytest.mark.parametrize("name", ["step-{}/model", "step-{}.pt"])
-def test_torn_save_does_not_undo_the_previous_one_that_never_became_a_checkpoint(tmp_path: Path, name: str) -> None:
-    job = SavingJob(tmp_path, checkpoint_pattern="step-*")
-    for step in (1, 2):
-        job.script.report(steps=(step,))
-        job.script.open_files.clear()
-        job.script.write(name.format(step), keep_open=Access.WRITE)
-        job.wait()
-    job.stop(Ending.KILLED)
-    job.start()
-    assert list(job.pods[0].read_files()) == [name.format(1)]
 
 
 def test_declared_save_that_lacks_the_part_of_a_pod_is_undone(tmp_path: Path) -> None:
@@ -440,8 +446,7 @@ def test_save_that_is_always_overwritten_too_soon_causes_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = SavingJob(tmp_path, checkpoint_pattern="last.pt")
-    watcher = job.pods[0].watcher
-    hold = watcher.hold
+    hold = job.pods[0].watcher.hold
 
     def hold_late(assignment: Assignment) -> bool:
         job.script.write("last.pt", "newer")
@@ -450,7 +455,7 @@ def test_save_that_is_always_overwritten_too_soon_causes_a_warning(
     job.step(1)
     job.script.write("last.pt")
     with monkeypatch.context() as patch:
-        patch.setattr(watcher, "hold", hold_late)
+        patch.setattr(job.pods[0].watcher, "hold", hold_late)
         for step in range(2, 20):
             job.step(step)
     assert not job.list_steps()
@@ -489,7 +494,17 @@ def test_directory_with_too_many_files_is_named_and_the_rest_is_stored(
     features = str(job.script.root / "data/features")
     assert job.read_stored().keys() == {"data/vocabulary", "last.pt"} and features in list_findings(job)[0]
     job.stop(Ending.SUCCEEDED)
-    assert job.pods[0].saves.list_missing_results() == [features]
+    assert not job.pods[0].saves.list_missing_results() and features in list_findings(job)[0]
+
+
+def test_largest_of_several_crowded_directories_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk, "MAX_FILES", 30)
+    job = SavingJob(tmp_path)
+    for name, count in (("a", 12), ("b", 13), ("c", 12)):
+        for number in range(count):
+            job.script.write(f"{name}/{number}")
+    save_state(job, 10)
+    assert {name.partition("/")[0] for name in job.read_stored()} == {"a", "c", "last.pt"}
 
 
 def test_save_that_is_renamed_into_place_is_found(tmp_path: Path) -> None:
@@ -638,6 +653,25 @@ def test_pointer_follows_the_save_that_the_operator_has_chosen(tmp_path: Path) -
     assert files.keys() == {"step-10/model", "newest.txt", "result-10", "result-100"} and files["newest.txt"] == "10"
 
 
+@pytest.mark.parametrize("loses_disk", [False, True])
+def test_unfinished_save_takes_back_only_what_its_own_step_has_overwritten(tmp_path: Path, loses_disk: bool) -> None:
+    job = SavingJob(tmp_path)
+    job.step(10)
+    for name in ("meta.json", "metrics.json"):
+        job.script.write(name, "10")
+    save_state(job, 10)
+    job.script.write("metrics.json", "15")
+    job.step(15)
+    job.step(20)
+    job.script.write("meta.json", "20")
+    job.script.begin_save("last.pt")
+    job.stop(Ending.KILLED)
+    if loses_disk:
+        job.replace_pod()
+    job.start()
+    assert job.pods[0].read_files() == {"last.pt": "10", "meta.json": "10", "metrics.json": "15"}
+
+
 def test_checkpoint_that_the_script_has_deleted_does_not_return(tmp_path: Path) -> None:
     job = SavingJob(tmp_path, checkpoint_pattern="last.pt")
     save_state(job, 10)
@@ -693,7 +727,7 @@ def test_repeated_crashes_fill_no_disk_and_never_delete_a_file_from_before_the_j
         job.script.begin_save("last.pt")
         job.script.write("last.pt", "torn")
         job.end()
-    moved = sorted(path.read_text() for path in tmp_path.glob("disk-0/.ciuic-out/*/moved/*/last.pt"))
+    moved = sorted(path.read_text() for path in tmp_path.glob("disk-0/.ciuic-out/*/*/*/last.pt"))
     assert moved == ["the only copy", "torn", "torn", "torn"]
 
 
@@ -915,10 +949,10 @@ def read_workspace(pod: Pod) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("directory", ["", "workspace-0/workspace/out", "disk-0/out"])
-def test_workspace_is_mirrored_without_caches_and_inputs(tmp_path: Path, directory: str) -> None:
+def test_workspace_is_mirrored_without_unchanged_inputs(tmp_path: Path, directory: str) -> None:
     inputs = {"train.py": "code", "config.yaml": "a", "edited.yaml": "a"}
     job = SavingJob(tmp_path, upload_files=inputs, checkpoint_directory=directory and str(tmp_path / directory))
-    for name in ("weights/stage-1", "config.yaml", "edited.yaml", ".cache/data", "venv/pyvenv.cfg"):
+    for name in ("weights/stage-1", "config.yaml", "edited.yaml", "__pycache__/train.pyc"):
         write_workspace(job.pods[0], name, "written")
     (job.pods[0].workspace / "latest").symlink_to("weights")
     job.wait(60)
@@ -932,6 +966,17 @@ def test_workspace_is_mirrored_without_caches_and_inputs(tmp_path: Path, directo
     (job.pods[0].workspace / "latest").unlink()
     expected = {"train.py": "code", "config.yaml": "written", "edited.yaml": "b", "weights/stage-1": "written"}
     assert read_workspace(job.pods[0]) == expected
+
+
+def test_new_pod_gets_the_changed_mode_of_an_input(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, upload_files={"tool.sh": "code", "train.py": "code"})
+    (job.pods[0].workspace / "tool.sh").chmod(0o755)
+    for _ in range(2):
+        job.wait(60)
+        job.stop()
+        job.replace_pod()
+        job.start()
+        assert [os.access(job.pods[0].workspace / name, os.X_OK) for name in ("tool.sh", "train.py")] == [True, False]
 
 
 def test_observed_save_in_the_workspace_is_a_checkpoint(tmp_path: Path) -> None:
@@ -993,3 +1038,236 @@ def test_final_updates_wait_for_the_last_rank_when_a_finished_pod_is_gone(
     last.ending = Ending.SUCCEEDED
     job.wait()
     assert first.orders.is_final and last.orders.is_final
+
+
+# --- A faithful copy ---
+
+CACHE_TAG = "Signature: 8a477f597d28d172789f06886806bc55"
+
+
+def describe_tree(root: Path) -> dict[str, tuple[int, bytes | None]]:
+    paths = (path for path in root.rglob("*") if ".ciuic" not in str(path))
+    return {str(path): (path.lstat().st_mode, path.read_bytes() if path.is_file() else None) for path in paths}
+
+
+@pytest.mark.parametrize("directory", ["", "workspace-0/workspace/out", "disk-0/out"])
+def test_new_pod_gets_the_workspace_as_it_was_left(tmp_path: Path, directory: str) -> None:
+    inputs = {"train.py": "code", "data.gz": "packed"}
+    job = SavingJob(tmp_path, upload_files=inputs, checkpoint_directory=directory and str(tmp_path / directory))
+    workspace = job.pods[0].workspace
+    for name in ("lib/.git/HEAD", ".cache/data", "env/pyvenv.cfg", "env/__pycache__/a.pyc", "uv.lock", "secret/key"):
+        write_workspace(job.pods[0], name, "written")
+    write_workspace(job.pods[0], "env/CACHEDIR.TAG", CACHE_TAG)
+    write_workspace(job.pods[0], "other/CACHEDIR.TAG", "This is no standard tag.")
+    (workspace / "lib/.git/refs/tags").mkdir(parents=True)
+    job.wait(60)
+    job.update_mirror()
+    (workspace / "secret/key").chmod(0o600)
+    (workspace / "secret").chmod(0o700)
+    (workspace / "data.gz").unlink()
+    expected = describe_tree(workspace)
+    for name, text in (("build/CACHEDIR.TAG", CACHE_TAG), ("build/object", ""), (".nfs0001", "")):
+        write_workspace(job.pods[0], name, text)
+    for _ in range(2):
+        job.stop()
+        job.replace_pod()
+        job.start()
+        assert describe_tree(workspace) == expected
+
+
+def test_lock_file_comes_only_from_the_final_update_of_its_own_pod(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    for is_lost in (True, False):
+        job.script.write("train.pid")
+        save_state(job, 10 if is_lost else 20)
+        job.update_mirror()
+        if not is_lost:
+            job.stop()
+        job.replace_pod()
+        job.start()
+        assert ["train.pid" in pod.read_files() for pod in job.pods] == [not is_lost, False]
+
+
+@pytest.mark.parametrize("new_pods", [(), (1,), (0, 1)])
+@pytest.mark.parametrize("has_own", [False, True])
+def test_database_and_its_journal_come_from_one_pod(tmp_path: Path, has_own: bool, new_pods: tuple[int, ...]) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    save_state(job, 10)
+    first = {"m.db": "first", "m.db-wal": "first"}
+    for name, text in first.items():
+        job.script.write(name, text)
+    if has_own:
+        job.pods[1].script.write("m.db", "second")
+    job.wait()
+    for _ in range(2):
+        job.stop()
+        for slot in new_pods:
+            job.replace_pod(slot)
+        job.start()
+        found = [{name: text for name, text in pod.read_files().items() if name in first} for pod in job.pods]
+        assert found == [first, {"m.db": "second"} if has_own else first]
+
+
+def test_large_mirror_names_its_largest_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watcher, "LARGE_MIRROR_BYTES", 1000)
+    job = SavingJob(tmp_path)
+    save_state(job, 10, size_bytes=5000)
+    job.update_mirror()
+    assert not list_findings(job)
+    for name, size_bytes in (("data/raw/a", 700), ("data/index", 100), ("samples/a", 300)):
+        job.script.write(name, "x" * size_bytes)
+    job.wait()
+    job.update_mirror()
+    assert f"{job.script.root}/data/raw." in list_findings(job)[0]
+
+
+@pytest.mark.parametrize("pattern", ["*.pt", None])
+def test_keep_limits_the_numbered_saves_of_a_loop_or_says_that_it_cannot(tmp_path: Path, pattern: str | None) -> None:
+    job = SavingJob(tmp_path, keep=RetentionPolicy(last=2, follows_script=False), checkpoint_pattern=pattern)
+    save_state(job, 5, "best.pt")
+    (job.script.root / "lowest-loss").symlink_to("epoch-2.pt")
+    for epoch in range(1, 7):
+        save_state(job, 10 * epoch, f"epoch-{epoch}.pt")
+    if pattern is None:
+        assert len(job.read_stored()) == 8 and "does not limit the files epoch-*.pt" in list_findings(job)[0]
+        return
+    expected = {"best.pt", "lowest-loss", "epoch-2.pt", "epoch-5.pt", "epoch-6.pt"}
+    assert job.read_stored().keys() == expected and not list_findings(job)
+    assert len(job.pods[0].read_files()) == 8, "the disk keeps what the script keeps"
+    job.stop()
+    job.replace_pod()
+    job.start()
+    assert job.pods[0].read_files().keys() == expected
+
+
+# --- Saves that overlap ---
+
+
+@pytest.mark.parametrize("name", ["step-{step}/shard-{slot}", "step-{step}-of-{slot}.pt"])
+@pytest.mark.parametrize("write_steps", [(12,), (12, 12), (3, 25)])
+def test_open_file_delays_only_its_own_save(tmp_path: Path, name: str, write_steps: tuple[int, ...]) -> None:
+    job = SavingJob(tmp_path, nodes=len(write_steps), checkpoint_pattern="step-*")
+    for step in range(1, 60):
+        job.step(step)
+        for slot, pod in enumerate(job.pods):
+            if step % 10 == 0:
+                pod.script.write(name.format(step=step, slot=slot), "begin", keep_open=Access.WRITE)
+            if (begun := step - write_steps[slot]) > 0 and begun % 10 == 0:
+                pod.script.write(name.format(step=begun, slot=slot), " end", "a")
+        job.wait()
+    finished = [step for step in range(10, 60, 10) if step + max(write_steps) < 59]
+    assert job.list_steps() == finished
+    expected = {name.format(step=step, slot=slot): "begin end" for step in finished for slot in range(len(job.pods))}
+    assert job.read_stored() == expected
+
+
+def test_save_that_the_hook_sees_in_a_thread_does_not_wait_for_the_next_one(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    path = str(job.script.root / "step-10.pt")
+    job.step(10)
+    job.script.write("step-10.pt")
+    job.script.report(saves=(Save(path, Scope.FILES, None, (), 10, False, (path,), is_background=True),))
+    for pod, step in zip(job.pods, (20, 11), strict=True):
+        pod.script.begin_save(f"step-{step}.pt")
+        pod.script.report(background_step=step)
+    job.step(22, 9)
+    assert not job.list_steps(), "pod 1 is still inside the same save"
+    job.pods[1].script.report(background_step=20)
+    job.step(23, 9)
+    assert job.list_steps() == [10]
+
+
+def test_late_result_in_an_older_save_never_makes_it_the_newest(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, checkpoint_pattern="step-*")
+    for step in (10, 20, 30):
+        save_state(job, step, f"step-{step}/model")
+        job.script.write("step-10/score" if step == 20 else "log")
+        job.step(step + 2)
+        job.step(step + 3)
+    assert job.list_steps() == [10, 20, 30] and job.pods[0].watcher.name.endswith("step-30")
+
+
+# --- Pods with their own disks ---
+
+
+@pytest.mark.parametrize("fault", ["crash", "stop", "lost pod"])
+def test_appended_results_never_go_back_to_their_first_rows(tmp_path: Path, fault: str) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    for batch in range(5):
+        for slot, pod in enumerate(job.pods):
+            pod.script.write(f"answers-{slot}", f"batch {batch}\n", "a")
+        job.wait(30)
+        job.update_mirror()
+    if fault != "lost pod":
+        job.stop(Ending.KILLED)
+    if fault != "crash":
+        job.replace_pod(1)
+    job.start()
+    assert [pod.read_files()[f"answers-{slot}"].count("\n") for slot, pod in enumerate(job.pods)] == [5, 5]
+
+
+@pytest.mark.parametrize("new_pods", [(), (0,), (1,), (0, 1)])
+def test_pods_keep_their_files_and_get_the_last_ones_of_pod_0(tmp_path: Path, new_pods: tuple[int, ...]) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    job.step(10)
+    job.pods[1].script.write("metrics-1", "10")
+    job.script.write("gone", "10")
+    save_state(job, 10)
+    job.end()
+    job.start()
+    job.step(20)
+    job.script.write("last.pt", "20")  # The hook does not see this, so it makes no checkpoint.
+    (job.script.root / "gone").unlink()
+    job.pods[1].script.write("metrics-1", "20")
+    job.stop(Ending.KILLED)
+    for slot in new_pods:
+        job.replace_pod(slot)
+    assert job.start() == CheckpointId(10, 1)
+    assert job.pods[0].read_files()["last.pt"] == "20"
+    assert job.pods[1].read_files() == {"last.pt": "20", "metrics-1": "20"}
+
+
+@pytest.mark.parametrize("new_pods", [(), (0, 1)])
+def test_all_pods_undo_the_save_that_one_was_inside_and_nothing_else(tmp_path: Path, new_pods: tuple[int, ...]) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    for step in (10, 20):
+        job.step(step - 5)
+        job.pods[1].script.write("score", str(step))
+        job.step(step - 4)
+        job.step(step)
+        for slot, pod in reversed(list(enumerate(job.pods))):
+            pod.script.begin_save(f"shard-{slot}")
+            pod.script.write(f"shard-{slot}", str(step))
+            if (step, slot) != (20, 0):
+                pod.script.finish_save()
+        job.wait()
+        if step == 10:
+            job.step(11)
+    job.stop(Ending.KILLED)
+    for slot in new_pods:
+        job.replace_pod(slot)
+    job.start()
+    assert job.pods[1].read_files() == {"shard-0": "10", "shard-1": "10", "score": "20"}
+    assert job.pods[0].read_files()["shard-0"] == "10"
+
+
+def test_checkpoint_that_pod_0_has_deleted_is_withdrawn_in_all_pods(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2, checkpoint_pattern="last.pt")
+    save_state(job, 10)
+    job.end()
+    job.start()
+    (job.script.root / "last.pt").unlink()
+    job.end()
+    job.start()
+    assert [(pod.read_files(), pod.saves.describe_use().newest) for pod in job.pods] == [({}, None)] * 2
+
+
+def test_older_shard_that_pod_0_has_never_had_does_not_count_as_deleted(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2, checkpoint_pattern="step-*")
+    for step in (10, 20, 30):
+        job.step(step)
+        for slot, pod in enumerate(job.pods):
+            pod.script.write(f"step-{step}-{slot}.pt")
+        job.wait()
+        job.step(step + 1, 9)
+    assert [len(pod.read_files()) for pod in job.pods] == [3, 3]

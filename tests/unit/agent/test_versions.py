@@ -2,6 +2,7 @@
 
 import json
 import os
+import string
 from collections.abc import Callable
 from pathlib import Path
 
@@ -159,15 +160,19 @@ def read_results(base: Path) -> dict[str, bytes]:
     return files
 
 
+def list_saves(*oldest_first: str) -> dict[str, SaveRecord]:
+    return {name: SaveRecord(SaveKind.DECLARED, CheckpointId(step, 1), 0) for step, name in enumerate(oldest_first)}
+
+
 @pytest.mark.parametrize("max_save_bytes", [2, 1])
-def test_results_have_only_the_newest_save(
+def test_results_have_no_older_numbered_save(
     run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_save_bytes: int
 ) -> None:
     monkeypatch.setattr(results, "MAX_SAVE_BYTES", max_save_bytes)
-    saves = {name: SaveRecord(SaveKind.DECLARED, CheckpointId(1, 1), 0) for name in ("step-1.pt", "step-2", "step-3")}
+    saves = list_saves("step-1", "step-2", "step-3")
     others = {"step-20.txt": b"", "final/model": os.urandom(2**20 + 1)}
     files: Files = {
-        "step-1.pt": b"1",
+        "step-1": b"1",
         "step-2/a/b": b"2",
         "step-3/a": b"33",
         "best": "final/model",
@@ -180,6 +185,42 @@ def test_results_have_only_the_newest_save(
         expected["step-3/a"] = b"33"
     assert read_results(tmp_path) == expected
     assert selection.omitted_save_bytes == (0 if max_save_bytes == 2 else 2)
+
+
+def test_results_have_the_best_save(run: CheckpointRepository, tmp_path: Path) -> None:
+    saves = list_saves("best.pt", "step-1", "step-2", "step-3", "step-4", "step-5")
+    models = {f"step-{step}/model": b"m" for step in (2, 3, 4, 5)}
+    files: Files = {"best.pt": b"0", "step-1": b"1", "linked": "step-1", "folder": "step-2", **models}
+    store_update(run, files, saves=saves, name="step-5", kept=("step-3",))
+    publish(tmp_path)
+    assert read_results(tmp_path).keys() == files.keys() - {"folder", "step-4/model"}
+
+
+def test_results_have_no_repository_environment_or_credential(run: CheckpointRepository, tmp_path: Path) -> None:
+    token = b"hf_" + string.ascii_letters[:34].encode()
+    secrets = {".env": b"A=1", "home/.ssh/config": b"", "train.log": token, "long.log": token.ljust(2**21)}
+    tools = {"lib/.git/config": b"", "env/pyvenv.cfg": b"", "env/bin/pip": b"", "c/conda-meta/history": b"", "c/a": b""}
+    safe = {"lib/model.py": b"code", "model.bin": (b"\0" + token).ljust(2**21)}
+    store_update(run, {**secrets, **tools, **safe, "alias": ".env", "other-alias": "train.log"})
+    assert set(publish(tmp_path).omitted_files) == {*secrets, "other-alias"}
+    assert read_results(tmp_path) == safe
+
+
+def test_results_are_written_before_old_ones_are_deleted_and_never_replaced_with_nothing(
+    run: CheckpointRepository, tmp_path: Path
+) -> None:
+    store_update(run, {"old": b"1"})
+    publish(tmp_path)
+    store_update(run, {".env": b""}, attempt=2)
+    publish(tmp_path)
+    assert read_results(tmp_path) == {"old": b"1"}
+
+    def check_results() -> None:
+        assert read_tree(tmp_path / "run/results").keys() & {"old", "new"}
+
+    store_update(run, {"new": b"2"}, attempt=3)
+    publish(tmp_path, check_results)
+    assert read_results(tmp_path) == {"new": b"2"}
 
 
 def test_later_success_replaces_only_what_was_published_even_after_interruptions(
@@ -199,7 +240,7 @@ def test_later_success_replaces_only_what_was_published_even_after_interruptions
         with pytest.raises(StoreFullError):
             publish(tmp_path, fail_later)
         if run.find_results():
-            assert read_results(tmp_path)["model"] == b"2"
+            assert read_results(tmp_path).keys() in ({"notes", "model", "old"}, {"notes", "model", "old/new"})
         publish(tmp_path)
         assert read_results(tmp_path) == {"notes": b"mine", "model": b"2", "old/new": b"2"}
 
@@ -213,7 +254,7 @@ def test_many_files_take_a_bounded_number_of_requests(
     read = DirectoryStore._read_range
     monkeypatch.setattr(DirectoryStore, "_read_range", lambda *arguments: reads.append(1) or read(*arguments))  # type: ignore[func-returns-value]
     assert len(publish(tmp_path).omitted_files) == 236
-    assert {"z/model", "z/config"} < read_results(tmp_path).keys() and len(reads) <= 4
+    assert {"z/model", "z/config"} < read_results(tmp_path).keys() and len(reads) <= 2 * 3
 
 
 def test_hostile_names_stay_below_the_prefix(run: CheckpointRepository, tmp_path: Path) -> None:

@@ -134,7 +134,8 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
         if step == 0:
             return doubt(f"Checkpoint {checkpoint.step} was restored, but the script counts its steps from 0.", remedy)
         if unread and evidence[unread[0]].was_read is None:
-            cause = f"The hook cannot see whether pod {unread[0]} has loaded checkpoint {checkpoint.step}."
+            reader = f"pod {unread[0]}" if len(evidence) > 1 else "the script"
+            cause = f"The hook cannot see whether {reader} has loaded checkpoint {checkpoint.step}."
             return doubt(cause, None)
         if unread:
             return doubt(f"No process in pod {unread[0]} was seen to read checkpoint {checkpoint.step}.", every_rank)
@@ -147,7 +148,7 @@ def _judge_state(evidence: Sequence[ResumeEvidence], step: int | None, saved_ste
     checkpoint = evidence[0].checkpoint
     worst = max(evidence, key=lambda pod: pod.state or 0)
     verdict = worst.state
-    summary = f"Every pod has read checkpoint {checkpoint.step}."
+    summary = f"{'Every pod' if len(evidence) > 1 else 'The script'} has read checkpoint {checkpoint.step}."
     if step is not None and saved_step is not None:
         summary = f"Training continued from step {step}."
         if step != saved_step:
@@ -165,17 +166,12 @@ def _judge_state(evidence: Sequence[ResumeEvidence], step: int | None, saved_ste
     if difference := find_difference(evidence):
         return Judgment(ResumeOutcome.LOADED, join_sentences(summary, difference.cause), step=step)
     if verdict is StateVerdict.MATCH:
-        cause = f"{summary} The trainable weights, the optimizer's state and the learning rate equal the saved ones."
-        return _judge_verified(cause, step, is_data_compared=any(pod.is_batch_equal for pod in evidence))
+        is_data_compared = any(pod.is_batch_equal for pod in evidence)
+        last_parts = ", learning rate and next batch" if is_data_compared else " and learning rate"
+        cause = f"{summary} The trainable weights, optimizer{last_parts} match. Nothing else was compared."
+        return Judgment(ResumeOutcome.VERIFIED, cause, step=step, is_data_compared=is_data_compared)
     obstacle = worst.state_cause or "The training state could not be compared."
     return Judgment(ResumeOutcome.LOADED, join_sentences(summary, obstacle), step=step)
-
-
-def _judge_verified(cause: str, step: int | None, *, is_data_compared: bool) -> Judgment:
-    data = (
-        "The data was compared: the first batch is the same too." if is_data_compared else "The data was not compared."
-    )
-    return Judgment(ResumeOutcome.VERIFIED, f"{cause} {data}", step=step, is_data_compared=is_data_compared)
 
 
 def _merge_first_steps(evidence: Sequence[ResumeEvidence]) -> Mapping[int, int]:
@@ -240,7 +236,7 @@ def assess_resume(world: World) -> ResumeStatus | None:
             if resume.checkpoint is None:
                 return _apply(resume, Judgment(ResumeOutcome.UNVERIFIED, "No checkpoint was restored.", step=step))
             cause = f"Training continued from step {step}. The weights and the optimizer's state equal the saved ones."
-            return _apply(resume, _judge_verified(cause, step, is_data_compared=False))
+            return _apply(resume, Judgment(ResumeOutcome.VERIFIED, cause, step=step, is_data_compared=False))
         return resume
     return _assess_script(world, resume)
 

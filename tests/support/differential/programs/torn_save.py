@@ -3,7 +3,7 @@
 import os
 import pickle
 
-from workload import train_step, wait_for_stored_save, wait_until_seen_open, work
+from workload import train_step, wait_for_stored_save, work
 
 first = 0
 if os.path.exists("out/model.pkl"):
@@ -18,7 +18,5 @@ for step in range(first + 1, 33):
         with open("out/model.pkl", "wb") as file:
             pickle.dump(step, file)
             file.flush()
-            if step == 24:
-                wait_until_seen_open()
             work(f"saving {step}", seconds=0.1)
             pickle.dump(["optimizer", step], file)

@@ -1,6 +1,5 @@
 """Stands for the computation of the programs in this directory, and for the fault that interrupts it."""
 
-import json
 import os
 import signal
 import time
@@ -48,15 +47,6 @@ def wait_for_stored_save(timeout_seconds=10):
         and time.monotonic() < deadline
         and not any(store.glob("runs/*/*/manifests/*.json"))
     ):
-        time.sleep(0.2)
-
-
-def wait_until_seen_open(timeout_seconds=10):
-    """Prolong a write until the agent has recorded it. One between two scans leaves no proof that it was cut off."""
-    deadline = time.monotonic() + timeout_seconds
-    while "CIUIC_ATTEMPT" in os.environ and time.monotonic() < deadline:
-        if any(json.loads(path.read_text()).get("torn") for path in Path().glob(".ciuic-out/*/*/journal.json")):
-            return
         time.sleep(0.2)
 
 
