@@ -31,7 +31,7 @@ class ResultPublication:
 
     def observe(self, directive: Directive) -> Publication | None:
         """Start the copy if it is due, and return its state, or None if it has not started."""
-        is_complete = directive.outcome is not None and directive.outcome.state == "Complete"
+        is_complete = directive.is_complete and self._config.store is not None
         is_script = not self._config.capabilities.has_managed_loop
         if self._state is None and is_complete and is_script and directive.slot == 0 and not directive.finish:
             self._state = Publication()

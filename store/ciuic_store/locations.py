@@ -85,6 +85,11 @@ class Location:
         spans = list_blocks(self.part.files[name].version.size_bytes)
         return self.read([Block(name, span) for span in spans[start // BLOCK_BYTES :]])
 
+    def read_start(self, name: str, size_bytes: int) -> bytes:
+        """Return up to `size_bytes` of a file. They are not verified, because checksums cover whole blocks."""
+        span = range(min(size_bytes, self.part.files[name].version.size_bytes))
+        return b"".join(self._download(self._locate(Block(name, span))))
+
     def _locate(self, block: Block) -> list[tuple[str, range]]:
         """Return the byte ranges of objects that make up a block. Only the last block of a log has several."""
         reader = self._reader

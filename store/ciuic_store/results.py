@@ -5,24 +5,29 @@ results/.ciuic-results.json  the listing; it is deleted first and written last, 
 archive/results.json         the names that a job may have written; it is written before them
 
 The run's prefix may be a folder with other files, so only the objects that the record names are replaced or deleted.
+Earlier results are deleted only once the new ones are written, and never if there are none. Other people may read the
+prefix, so it gets no repository, no Python environment and no file with a credential.
+
 The files are copies. The chunks stay, so nothing is lost if publishing fails.
 """
 
 import itertools
 import posixpath
+import re
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from functools import partial
 from typing import NamedTuple
 
 import msgspec
 
+from ciuic_store import credential_files
 from ciuic_store.backends.base import CopySource, ObjectNotFoundError, Store, call_with_retries
 from ciuic_store.backends.transfers import RangeReader, count_copy_threads, run_concurrently
 from ciuic_store.local_files import is_safe_name
 from ciuic_store.locations import Block
 from ciuic_store.manifest import list_blocks
-from ciuic_store.parts import CheckpointPart, FileRole, SaveKind
+from ciuic_store.parts import CheckpointPart, FileRole, SaveKind, SaveRecord, list_older_numbered_saves
 from ciuic_store.repository import RESULTS_DIRECTORY, RESULTS_LISTING, CheckpointRepository
 from ciuic_store.selection import ExportError
 from ciuic_store.versions import Version, VersionFile, merge_parts, open_newest_version
@@ -37,6 +42,8 @@ MAX_INDEXED_FILES = 500_000
 SMALL_FILE_BYTES = 1024**2
 """Such a file shares its chunk with others, so it is read and written instead of being copied."""
 SMALL_BATCH_FILES = 32
+BINARY_SEARCH_BYTES = 4096
+_ENVIRONMENT_FILE = re.compile(r"(?P<directory>.+)/(pyvenv\.cfg|conda-meta/history)")
 
 
 class ResultsRecord(msgspec.Struct, frozen=True):
@@ -47,9 +54,9 @@ class ResultsRecord(msgspec.Struct, frozen=True):
 class Selection(NamedTuple):
     files: list[VersionFile]
     omitted_save_bytes: int = 0
-    """The size of the newest save if it is too large to be published."""
+    """The size of the newest save, or else of the best one, if it is too large to be published."""
     omitted_files: Sequence[str] = ()
-    """The files beyond the limit, and those whose names are unsafe or belong to another object."""
+    """The files beyond the limit, those with a credential, and those whose names are unsafe or in use."""
 
 
 def read_results_record(store: Store, prefix: str) -> ResultsRecord:
@@ -61,23 +68,14 @@ def read_results_record(store: Store, prefix: str) -> ResultsRecord:
 
 
 def select_results(files: Sequence[VersionFile], taken: Collection[str] = ()) -> Selection:
-    """Select what to publish: everything but older declared saves, within the limits, and under no `taken` name.
+    """Select what to publish: everything but older numbered saves, within the limits, and under no `taken` name.
 
     A link to a selected file gets that file's content, because object stores have no links.
     """
-    saves = {location: _list_saves(location.part) for location in {file.location for file in files}}
-    selected = []
-    newest_save = []
-    for file in files:
-        is_newest = _find_save(file, saves[file.location])
-        if is_newest is None:
-            selected.append(file)
-        elif is_newest:
-            newest_save.append(file)
-    omitted_save_bytes = sum(file.size_bytes for file in newest_save)
-    if omitted_save_bytes <= MAX_SAVE_BYTES:
-        selected += newest_save
-        omitted_save_bytes = 0
+    files = _drop_tools(files)
+    omitted = [file.name for file in files if credential_files.has_credential_name(file.name)]
+    files = [file for file in files if not credential_files.has_credential_name(file.name)]
+    selected, omitted_save_bytes = _select_saves(files)
 
     regular = {file.name: file for file in selected if not file.link}
     selected = list(regular.values()) + [
@@ -89,7 +87,6 @@ def select_results(files: Sequence[VersionFile], taken: Collection[str] = ()) ->
     neighbors = Counter(posixpath.dirname(file.name) for file in selected)
     selected.sort(key=lambda file: (neighbors[posixpath.dirname(file.name)], -file.size_bytes))
     published: list[VersionFile] = []
-    omitted = []
     for file in selected:
         is_free = file.name not in taken and file.name != RESULTS_LISTING
         if len(published) < MAX_OBJECTS and is_free and is_safe_name(file.name):
@@ -103,21 +100,60 @@ def _resolve_link(file: VersionFile) -> str:
     return posixpath.normpath(posixpath.join(posixpath.dirname(file.name), file.link))
 
 
-def _list_saves(part: CheckpointPart) -> dict[str, bool]:
-    """Return for each declared save whether it is the newest one."""
-    declared = {name: save for name, save in part.saves.items() if save.kind >= SaveKind.DECLARED}
-    newest = part.name or max(declared, key=lambda name: declared[name].modified_ns, default="")
-    return {name: name == newest for name in (*declared, newest) if name}
+def _drop_tools(files: Sequence[VersionFile]) -> list[VersionFile]:
+    """Leave out git's history and Python environments. Both may hold secrets, and have thousands of files."""
+    environments = set()
+    for file in files:
+        if match := _ENVIRONMENT_FILE.fullmatch(file.name):
+            environments.add(match["directory"])
+    return [file for file in files if ".git" not in file.name.split("/") and not _find_above(file.name, environments)]
 
 
-def _find_save(file: VersionFile, saves: dict[str, bool]) -> bool | None:
-    """Return whether the declared save that has a file is the newest one, or None if there is no such save."""
-    if file.location.part.name and file.entry.role is FileRole.SAVE:
-        return True
-    name = file.stored_name
-    while name and name not in saves:
+def _select_saves(files: Sequence[VersionFile]) -> tuple[list[VersionFile], int]:
+    """Return the files that belong to no declared save, to the newest one or to the best ones, and the omitted bytes.
+
+    A save may be the best one if its framework says so, if a link leads to it, or if it is the last one of its name,
+    as `best.pt` is.
+    """
+    parts = {file.location: file.location.part for file in files}
+    declared = {location: _list_declared(part) for location, part in parts.items()}
+    older = {location: list_older_numbered_saves(saves, 1) for location, saves in declared.items()}
+    targets = {_resolve_link(file) for file in files if file.link}
+    selected = []
+    newest = []
+    others: dict[str, list[VersionFile]] = {}
+    best = set()
+    for file in files:
+        part = parts[file.location]
+        save = _find_above(file.stored_name, declared[file.location])
+        if part.name and (file.entry.role is FileRole.SAVE or _find_above(file.stored_name, [part.name])):
+            newest.append(file)
+        elif save is None:
+            selected.append(file)
+        else:
+            others.setdefault(save, []).append(file)
+            if save not in older[file.location] or save in part.kept or _find_above(file.name, targets):
+                best.add(save)
+
+    omitted_bytes = 0
+    for group in (newest, [file for save in best for file in others[save]]):
+        size_bytes = sum(file.size_bytes for file in group)
+        if size_bytes <= MAX_SAVE_BYTES:
+            selected += group
+        else:
+            omitted_bytes = omitted_bytes or size_bytes
+    return selected, omitted_bytes
+
+
+def _list_declared(part: CheckpointPart) -> dict[str, SaveRecord]:
+    return {name: save for name, save in part.saves.items() if save.kind >= SaveKind.DECLARED}
+
+
+def _find_above(name: str, candidates: Container[str]) -> str | None:
+    """Return the candidate that is a name itself, or the innermost directory above it."""
+    while name and name not in candidates:
         name = name.rpartition("/")[0]
-    return saves.get(name)
+    return name or None
 
 
 class Publisher:
@@ -155,14 +191,17 @@ class Publisher:
         record = call_with_retries(partial(read_results_record, self._store, self._prefix))
         earlier = present.intersection(record.names)
         files = merge_parts(version)
-        selection = select_results(files, taken=present - earlier)
-        if not selection.files and not record.names:
+        selection = self._drop_credentials(select_results(files, taken=present - earlier))
+        if not selection.files:
             return selection
 
+        names = {file.name for file in selection.files}
+        outdated = earlier - names
+        self._record(names | earlier)
         self._delete(RESULTS_LISTING)
-        run_concurrently(self._delete, earlier)
-        names = tuple(file.name for file in selection.files)
-        self._put(f"{self._prefix}/{RESULTS_RECORD}", msgspec.json.encode(ResultsRecord(self._job_uid, names)))
+        # On a volume, a name cannot be both a file and a directory.
+        blocking = {name for name in outdated if _find_above(name, names)} | {_find_above(n, outdated) for n in names}
+        run_concurrently(self._delete, list(filter(None, blocking)))
         large = [file for file in selection.files if file.size_bytes > SMALL_FILE_BYTES]
         run_concurrently(partial(self._write_large_file, version), large, count_copy_threads())
         run_concurrently(self._write_small_files, _group_small_files(selection.files))
@@ -170,12 +209,39 @@ class Publisher:
             "jobUid": self._job_uid,
             "attempt": version.attempt,
             "files": {file.name: file.size_bytes for file in selection.files},
-            "links": {file.name: file.link for file in files if file.link},
+            "links": {file.name: file.link for file in _drop_tools(files) if file.link},
             "omittedFiles": len(selection.omitted_files),
             "omittedSaveBytes": selection.omitted_save_bytes,
         }
+        if outdated:
+            run_concurrently(self._delete, outdated - blocking)
+            self._record(names)
         self._put(self._root + RESULTS_LISTING, msgspec.json.encode(listing))
         return selection
+
+    def _record(self, names: Collection[str]) -> None:
+        record = ResultsRecord(self._job_uid, tuple(sorted(names)))
+        self._put(f"{self._prefix}/{RESULTS_RECORD}", msgspec.json.encode(record))
+
+    def _drop_credentials(self, selection: Selection) -> Selection:
+        """Leave out the files that the upload of a project would refuse for their content."""
+        large = [[file] for file in selection.files if file.size_bytes > SMALL_FILE_BYTES]
+        found = run_concurrently(self._find_credentials, [*large, *_group_small_files(selection.files)])
+        refused = {name for names in found for name in names}
+        files = [file for file in selection.files if file.name not in refused]
+        return selection._replace(files=files, omitted_files=[*selection.omitted_files, *sorted(refused)])
+
+    def _find_credentials(self, files: Sequence[VersionFile]) -> list[str]:
+        first = files[0]
+        if first.size_bytes <= SMALL_FILE_BYTES:
+            contents = _read_small_files(files)
+        elif b"\0" in first.location.read_start(first.stored_name, BINARY_SEARCH_BYTES):
+            return []
+        else:
+            contents = [first.location.read_start(first.stored_name, credential_files.MAX_SEARCH_BYTES)]
+        self._on_progress()
+        pairs = zip(files, contents, strict=True)
+        return [file.name for file, content in pairs if credential_files.search_content(file.name, content)]
 
     def _put(self, key: str, data: bytes) -> None:
         call_with_retries(partial(self._store.put, key, data))
@@ -186,10 +252,8 @@ class Publisher:
         self._on_progress()
 
     def _write_small_files(self, files: Sequence[VersionFile]) -> None:
-        blocks = [Block(file.stored_name, range(file.size_bytes)) for file in files if file.size_bytes]
-        contents = iter(list(files[0].location.read(blocks)))
-        for file in files:
-            self._put(self._root + file.name, bytes(next(contents)) if file.size_bytes else b"")
+        for file, content in zip(files, _read_small_files(files), strict=True):
+            self._put(self._root + file.name, content)
 
     def _write_large_file(self, version: Version, file: VersionFile) -> None:
         key = self._root + file.name
@@ -207,6 +271,12 @@ class Publisher:
             return data
 
         self._store.upload(key, RangeReader(file.size_bytes, read))
+
+
+def _read_small_files(files: Sequence[VersionFile]) -> list[bytes]:
+    blocks = [Block(file.stored_name, range(file.size_bytes)) for file in files if file.size_bytes]
+    contents = iter(list(files[0].location.read(blocks)))
+    return [bytes(next(contents)) if file.size_bytes else b"" for file in files]
 
 
 def _group_small_files(files: Sequence[VersionFile]) -> list[list[VersionFile]]:

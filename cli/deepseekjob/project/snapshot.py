@@ -33,11 +33,10 @@ from ciuic.protocol.units import format_bytes
 from ciuic_api.names import WORKSPACE_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.spec.project import DIGEST_PREFIX
+from ciuic_store.credential_files import find_credential
 from deepseekjob.cluster.kube import Json
 from deepseekjob.errors import ClientError
 from deepseekjob.notices import format_names, report_hint, report_warning
-
-from .credentials import find_credential
 
 IGNORE_FILE = ".deepseekignore"
 MAX_BYTES = 256 * 1024**2

@@ -9,6 +9,7 @@ link that is honored is one from an object to another file of the same run, and 
 
 import errno
 import os
+import shutil
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -116,6 +117,27 @@ class DirectoryStore(Store):
         with self._create(key, progress=body.progress) as file:
             _forget_lost_parts(file, body.progress)
             self._write_parts(body, write)
+
+    def write_file(self, key: str, create: Callable[[Path], object]) -> None:
+        """Publish the file that `create` writes to the path that it receives. Some libraries accept only a path."""
+        *parents, name = self._split(key)
+        scratch = PARTIAL_PREFIX + uuid.uuid4().hex
+        with self._translate_errors(key), self._enter(parents, create=True) as directory:
+            os.mkdir(scratch, 0o755, dir_fd=directory)  # No other user can put a link there.
+            try:
+                with self._enter([*parents, scratch]) as own, watch_volume(None):
+                    path = Path(f"/proc/self/fd/{own}/{scratch}")
+                    path.touch()
+                    mode = path.stat().st_mode
+                    create(path)
+                    with path.open("rb") as file:
+                        with suppress(OSError):  # safetensors replaces it with a file that only the owner can read.
+                            os.fchmod(file.fileno(), S_IMODE(mode))
+                        os.fsync(file.fileno())
+                    os.replace(scratch, name, src_dir_fd=own, dst_dir_fd=directory)
+                _sync_directory(directory)
+            finally:
+                shutil.rmtree(scratch, ignore_errors=True, dir_fd=directory)
 
     def copy(self, key: str, sources: Sequence[CopySource], on_progress: Callable[[], None]) -> bool:
         """File systems such as NFS 4.2 and XFS do this without sending or even duplicating the bytes."""

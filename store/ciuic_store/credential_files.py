@@ -1,4 +1,4 @@
-"""Recognizes files that hold credentials, by their names and by their content.
+"""Recognizes files that hold credentials, by their names and by their content. They are never uploaded or published.
 
 Leaving out a source file breaks the job, so the content must have a token whose issuer gives it a fixed prefix and
 length. Placeholders, such as hf_xxxx and the keys in the documentation of AWS, do not count.
@@ -100,25 +100,33 @@ def may_hold_credentials(path: Path) -> bool:
 
     A token in its text does not count, because that would change the data.
     """
-    if _NAMES.match_file(path.relative_to(path.anchor).as_posix()):
+    if has_credential_name(path.relative_to(path.anchor).as_posix()):
         return True
     with path.open("rb") as file:
         return _KEY_FILE.search(file.read(KEY_SEARCH_BYTES)) is not None
 
 
+def has_credential_name(name: str) -> bool:
+    return _NAMES.match_file(name)
+
+
 def find_credential(path: Path, name: str) -> str | None:
     """Return the credential in a file as a phrase, an empty string if its name suffices, or None. Raises OSError."""
-    if _NAMES.match_file(name):
+    if has_credential_name(name):
         return ""
     if path.is_symlink():
         return None
     with path.open("rb") as file:
-        content = file.read(MAX_SEARCH_BYTES)
+        return search_content(name, file.read(MAX_SEARCH_BYTES))
+
+
+def search_content(name: str, content: bytes) -> str | None:
+    """Return the credential in the first MAX_SEARCH_BYTES of a file as a phrase, or None."""
     if b"\0" in content:
         return None
     if b"PRIVATE KEY" in content and _KEY_FILE.search(content):
         return "a private key"
-    if path.suffix in (".yaml", ".yml", ".json") and _SECRET_KIND.search(content) and _has_secret(content):
+    if name.endswith((".yaml", ".yml", ".json")) and _SECRET_KIND.search(content) and _has_secret(content):
         return "a Secret"
     if token := find_token(content):
         kind, line = token
