@@ -4,10 +4,11 @@ from typing import Any
 
 import pytest
 
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import WaitKind
 from tests.sim.actions import NEVER, advance_clock, wait_until
-from tests.sim.cluster import make_spec
+from tests.sim.cluster import Workload, make_spec
 from tests.sim.kueue import QueuedCluster, delete_workload, preempt_job
 from tests.sim.pod import Bug, Symptom
 
@@ -55,17 +56,37 @@ def test_job_keeps_its_pods_while_the_upload_fails() -> None:
     assert_completes_from_its_checkpoint(cluster)
 
 
-@pytest.mark.parametrize("evict", [preempt_job, delete_workload])
-def test_eviction_changes_neither_the_count_nor_the_next_start(evict: Any) -> None:
+@pytest.mark.parametrize("evict", [preempt_job, delete_workload, lambda cluster: None])
+def test_waiting_job_gives_back_its_quota_and_keeps_its_count_and_its_next_start(evict: Any) -> None:
     cluster = fail_three_times("team")
-    wait_for_backoff(cluster)
+    wait_until(cluster, lambda: cluster.status.failures_without_progress == 4)
     before = cluster.status
     evict(cluster)
+    wait_for_backoff(cluster)
     advance_clock(cluster, 10)
     after = cluster.status
-    assert (cluster.admissions, cluster.list_running_pods()) == (2, [])
-    assert (after.message, after.restarts, after.failures_without_progress) == (before.message, before.restarts, 3)
+    assert not cluster.holds_quota and not cluster.list_running_pods()
+    assert (after.next_start_time, after.restarts) == (before.next_start_time, before.restarts)
+    assert (after.reason, after.failures_without_progress) == (Reason.BACK_OFF, 4)
     assert_completes_from_its_checkpoint(cluster)
+
+
+SCRATCH_VOLUME = {
+    "volumes": [{"name": "scratch", "emptyDir": {}}],
+    "containers": [{"name": "trainer", "volumeMounts": [{"name": "scratch", "mountPath": "/scratch"}]}],
+}
+
+
+def test_script_with_a_bug_reaches_its_limit_without_holding_pods_or_quota() -> None:
+    spec = make_spec(2, 36, workload=Workload.DIRECTORY_SCRIPT, podTemplate={"spec": SCRATCH_VOLUME})
+    cluster = QueuedCluster(seed=1, spec=spec, queue="team", script_steps=36)
+    cluster.bug = Bug(15, Symptom.EXCEPTION)
+    wait_until(cluster, lambda: cluster.status.failures_without_progress == 5)
+    advance_clock(cluster, 30)
+    assert not cluster.holds_quota and not cluster.list_running_pods()
+    for _ in range(40):
+        advance_clock(cluster, 60)
+    assert (cluster.status.reason, cluster.status.restarts.total) == (Reason.RESTART_LIMIT_EXCEEDED, 6)
 
 
 def test_suspension_ends_the_wait_and_resets_the_count() -> None:

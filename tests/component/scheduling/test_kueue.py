@@ -77,7 +77,14 @@ class Team:
     kubelets: dict[str, Pods] = field(default_factory=dict)
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
 
-    def submit(self, name: str, priority_class: str = "", gpus: int = 1, **spec: Any) -> LiveJob:
+    def submit(
+        self,
+        name: str,
+        priority_class: str = "",
+        gpus: int = 1,
+        behavior: tuple[str, ...] = ("train-per-attempt", "13"),
+        **spec: Any,
+    ) -> LiveJob:
         """Apply a job. Without `training`, its ranks idle after step 13, and one step later in each further attempt."""
         job = LiveJob(self.api, self.namespace, name)
         job.labels |= {LABEL_QUEUE: "default"} | ({LABEL_PRIORITY_CLASS: priority_class} if priority_class else {})
@@ -88,7 +95,7 @@ class Team:
         if "training" in spec:
             script = WORKLOADS / "poisoned_rank.py"
         else:
-            environment |= build_fake_trainer_environ("train-per-attempt", 13)
+            environment |= build_fake_trainer_environ(*behavior)
             spec["training"] = {"steps": 100}
         spec["training"] |= {"checkpointEverySteps": 1000, "snapshots": {"everySteps": 10}}
         containers = [{"name": "trainer", "resources": {"limits": {GPU: gpus}}}]
@@ -200,6 +207,25 @@ async def test_queueing_placement_and_replacement(team: Team, operator: Operator
     await wait_for_message(third, "insufficient unused quota")
     team.submit("third", priority_class="urgent")
     await third.wait_for_status("its new priority preempts the other job", state="Running")
+
+
+@pytest.mark.time_scale(3)
+async def test_waiting_job_lets_others_be_admitted_and_still_reaches_its_limit(team: Team) -> None:
+    """With `blockAdmission`, a Workload without ready pods would stop all queues, even those with free quota."""
+    faulty = team.submit("faulty", behavior=("crash", "1"), watchdog={"restarts": {"max": 4}})
+
+    def waits_long() -> bool:
+        status = faulty.status()
+        return "Restart 4 of 4" in status.get("message", "") and not faulty.pods()
+
+    await eventually("it waits without pods", waits_long, TRAINING_SECONDS, pause=0.2)
+    other = team.submit("other")
+    await other.wait_for_status("it gets the quota", state="Running")
+    assert waits_long() and len(team.api.get("workloads", "-n", team.namespace)["items"]) == 1
+
+    other.kubectl("patch", "dsj", "other", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
+    status = await faulty.wait_for_status("it fails", TRAINING_SECONDS, state="Failed", reason="RestartLimitExceeded")
+    assert status["restarts"]["total"] == 4
 
 
 async def test_unreadable_spec_does_not_prevent_preemption(team: Team) -> None:

@@ -74,13 +74,15 @@ APPROXIMATE = Text("{} The step numbers are approximate.", "{}步数为估算值
 RESUME = Text("Resume", "续训校验")
 RESUME_OUTCOMES = {
     ResumeOutcome.PENDING: Text("Not verified yet.", "尚未验证。"),
-    ResumeOutcome.VERIFIED: Text("Verified (data not compared).", "已验证（未比对数据）。"),
+    ResumeOutcome.VERIFIED: Text("Verified (weights and optimizer match).", "已验证（权重和优化器一致）。"),
     ResumeOutcome.LOADED: Text("Loaded, but not verified.", "已加载，但未验证。"),
     ResumeOutcome.MISMATCH: Text("The state differs from the saved one.", "状态与保存时不一致。"),
     ResumeOutcome.UNVERIFIED: Text("Unverified.", "无法验证。"),
     ResumeOutcome.FAILED: Text("Failed.", "失败。"),
 }
-VERIFIED_WITH_DATA = Text("Verified (data compared).", "已验证（已比对数据）。")
+VERIFIED_WITH_DATA = Text(
+    "Verified (weights, optimizer and next batch match).", "已验证（权重、优化器和下一批数据一致）。"
+)
 DIAGNOSTICS = Text("Diagnostics", "诊断信息")
 REMEDY = Text("Remedy", "处理建议")
 NEXT = Text("Next step", "下一步")

@@ -1,7 +1,8 @@
 """Planner rules for jobs that a scheduler must admit. `ciuic_api.schedulers` describes the lifecycle.
 
 A job has pods only while all of its groups are admitted. Losing an admission works like a suspension: the job saves a
-final checkpoint, deletes its pods and later resumes without counting a restart.
+final checkpoint, deletes its pods and later resumes without counting a restart. A job also gives up its groups for a
+long wait after a failure, and keeps its count of restarts.
 
 `handle_eviction` runs before the rules of every phase, so no state of a job and no edit can keep its pods from a
 scheduler that wants them back. Each of its steps has a deadline. `reconcile_groups` runs after the rules, and returns
@@ -32,6 +33,7 @@ from ciuic_operator.planner.placement.quota import find_api_error, is_admitted, 
 from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS, StopResult, assess_checkpoint
 from ciuic_operator.pods.sizing import termination_grace_seconds
 
+from .backoff import waits_without_quota
 from .last_upload import is_completing
 from .suspension import must_defer_change, release_pods
 from .validation import find_spec_error
@@ -100,6 +102,8 @@ def needs_admission(world: World) -> bool:
     job = world.job
     if not job.schedulers and not world.schedulers:
         return False
+    if waits_without_quota(world):
+        return False  # It asks again when its start is due.
     if world.pods and job.status.state not in STOPPED_STATES:
         return _find_stop_cause(world) is not None
     has_old_group = any(state.group for key, state in world.schedulers.items() if key not in job.schedulers)
@@ -142,6 +146,8 @@ def wait_for_admission(world: World) -> Plan:
     kind = ADMISSION_WAITS.get(reason, WaitKind.INTERVENTION)
     status = clear_stall(world, status)
     plan = make_wait_plan(world, kind, reason, message, status=status, state=state, recheck_after=recheck_seconds)
+    if status.next_start_time is not None:
+        return plan  # The job continues its series of restarts.
     return replace(plan, status=update_status(plan.status, start_time=None))  # Deadlines start at the admission.
 
 
@@ -260,7 +266,7 @@ def _needs_group(world: World, scheduler: AnyScheduler) -> bool:
     """Return whether a job without pods should have a group. It may reserve nodes, so earlier schedulers come first."""
     job = world.job
     is_requested = scheduler in job.schedulers and not job.spec.run_policy.suspend
-    if not is_requested or find_spec_error(world) or find_api_error(world):
+    if not is_requested or waits_without_quota(world) or find_spec_error(world) or find_api_error(world):
         return False
     return all(is_admitted(world, earlier) for earlier in job.schedulers[: job.schedulers.index(scheduler)])
 

@@ -1,4 +1,7 @@
-"""Holds a job back until its next start, and releases its pods meanwhile. See docs/design/recovery.md."""
+"""Holds a job back until its next start, and releases its pods and its quota meanwhile.
+
+See docs/design/recovery.md.
+"""
 
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import RecoveryAction
@@ -7,7 +10,7 @@ from ciuic_operator.model.plan import Notice, Plan, delete_pods, make_plan, make
 from ciuic_operator.model.status import join_sentences, seconds_since, update_status
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.placement.pods import get_termination_deadline
-from ciuic_operator.planner.placement.quota import list_quota_holders
+from ciuic_operator.planner.placement.quota import is_admitted, list_quota_holders
 from ciuic_operator.planner.recovery.failure_policy import SPACING_SECONDS, describe_restart, may_release_pods
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 
@@ -41,6 +44,18 @@ def release_idle_pods(world: World) -> Plan | None:
             return None
         world = world.with_status(update_status(world.job.status, stop=assessment.stop))
     return _delete_all_pods(world)
+
+
+def waits_without_quota(world: World) -> bool:
+    """Return whether the job gives up its groups in the schedulers, or has done so, until its next start is due.
+
+    An admitted job without pods would keep others from its GPUs, and with `blockAdmission` from all queues.
+    """
+    remaining_seconds = _get_remaining_seconds(world)
+    if not remaining_seconds or world.job.status.last_failure is None or list_quota_holders(world):
+        return False
+    has_all_groups = all(is_admitted(world, scheduler) for scheduler in world.job.schedulers)
+    return remaining_seconds > MAX_IDLE_SECONDS or not has_all_groups
 
 
 def _has_reported_all_saves(world: World, pod: Pod) -> bool:

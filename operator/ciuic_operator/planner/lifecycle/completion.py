@@ -213,7 +213,7 @@ def _describe_results(world: World) -> str:
         text = f" The results are in {publication.uri} as plain files."
     if publication.omitted_save_bytes:
         text += (
-            f" The newest save ({format_bytes(publication.omitted_save_bytes)}) is too large to be copied with the"
+            f" A save ({format_bytes(publication.omitted_save_bytes)}) is too large to be copied with the"
             f" results; `kubectl deepseek checkpoints export {world.job.name} DESTINATION` copies it."
         )
     return text
@@ -232,8 +232,8 @@ def _check_publication(world: World) -> Notice | None:
     if publication.omitted_files:
         return Notice(
             f"The plain results lack {format_count(publication.omitted_files, 'file')}, such as"
-            f" {publication.omitted_example}. The limit is 10,000 files, and each needs a valid name that"
-            " is not in use."
+            f" {publication.omitted_example}. A file is left out if it holds a credential, if its name is invalid or in"
+            " use, or above the limit of 10,000 files."
         )
     return None
 

@@ -251,7 +251,7 @@ def _build_run_orders(world: World) -> Directive:
     should_exit = is_finished and job.spec.run_policy.clean_pod_policy is not CleanPodPolicy.NONE
 
     outcome = None
-    if job.has_store and (is_finished or is_suspended):
+    if is_finished or (job.has_store and is_suspended):
         outcome = FinalState(state=status.state, reason=status.reason or "", message=status.message or "")
     elif job.has_store and status.success is not None and status.success.uploaded_at is not None:
         outcome = FinalState(state=State.COMPLETE, reason=Reason.COMPLETED, message=status.success.message)

@@ -124,14 +124,14 @@ def release_pods(world: World, cause: StopCause, summary: str) -> Plan | None:
 
 
 def resume_backoff(world: World) -> Plan | None:
-    """Keep the count and the next start of a job that a scheduler has evicted while it waited after a failure.
+    """Keep the count and the next start of a job that has given up or lost its admission after a failure.
 
-    A queue can evict every job that has no pods. If that reset the count, a job with a bug would never end.
+    If a new admission reset the count, a job with a bug would never end.
     """
     status = world.job.status
     if status.next_start_time is None:
         return None
-    status = update_status(next_attempt(world, status), allocated_at=None)
+    status = update_status(next_attempt(world, status), allocated_at=None, unused_attempts=status.unused_attempts + 1)
     return make_plan(world, status, State.RESTARTING, Reason.RESUMED, "The job is admitted again.", urgent=True)
 
 

@@ -7,7 +7,7 @@ from ciuic_api.spec.validation import find_missing_store_error
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.training import memory_estimate
-from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
+from ciuic_api.training.deepspeed_conflicts import find_deepspeed_error
 from ciuic_operator.model.plan import Notice, Plan, make_wait_plan
 from ciuic_operator.model.revision import list_outdated_fields
 from ciuic_operator.model.status import update_status

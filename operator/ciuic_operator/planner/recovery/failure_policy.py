@@ -156,9 +156,10 @@ def _end_early(world: World, status: JobStatus, fault: Fault) -> Plan | None:
     if fault.exit_action is not None:
         return None  # The user has asked for a restart.
     if world.job.capabilities.has_managed_loop and fault.exit_code == CONFIGURATION_EXIT_CODE:
-        fault = replace(
-            fault, remedy="Correct the job's file and apply it again. If you only change the data, restart the job."
-        )
+        remedy = "Correct the job's file and apply it again. If you only change the data, restart the job."
+        if world.is_attended:
+            remedy = "Correct the settings or the data, and repeat the command."
+        fault = replace(fault, remedy=remedy)
         return fail(fault.reason, "its settings must be corrected")
     if world.is_attended and not status.has_trained and not local_restarts.allows_all_restarts(world.job):
         return fail(fault.reason, "it has never completed a step or a save, and --max-restarts is not set")

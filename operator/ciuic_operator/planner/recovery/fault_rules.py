@@ -82,7 +82,21 @@ def handle_failure(world: World) -> Plan | None:
     has_raised = fault.reason is Reason.RANK_FAILED and fault.exit_action is None
     if has_raised and fault.slot is not None and (load_fault := _find_load_fault(world, [fault.slot])):
         fault = replace(load_fault, rank=fault.rank, output=fault.output, seconds_ago=fault.seconds_ago)
+    elif has_raised and fault.signature is None and status.restored is not None and _may_have_read_torn_save(world):
+        doubt = f"Checkpoint {status.restored.step} may be incomplete, because a failure came right after it."
+        fault = replace(
+            fault, reason=Reason.LOAD_FAILED, cause=join_sentences(fault.cause, doubt), checkpoint=status.restored
+        )
     return restart_or_fail(world, status, fault)
+
+
+def _may_have_read_torn_save(world: World) -> bool:
+    """Return whether a script has raised an error before it continued from a save that may have been cut off.
+
+    The hook does not see a load such as `pickle.load`. An error with a known cause is no reason to doubt the save.
+    """
+    evidence = list_evidence(world)
+    return any(pod.may_be_torn for pod in evidence) and not any(pod.has_continued for pod in evidence)
 
 
 # Resumes

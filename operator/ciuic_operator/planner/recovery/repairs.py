@@ -45,16 +45,18 @@ def may_have_only_copies(job: Job, status: JobStatus) -> bool:
         return True  # The volumes are unknown.
     template = job.spec.effective_template
     volumes = {volume.get("name"): volume for volume in template.get("spec", {}).get("volumes", ())}
+    has_stored_checkpoint = job.has_store and status.last_checkpoint is not None
     has_lasting_volume = False
     for mount in find_trainer_container(template).get("volumeMounts", ()):
         volume = volumes.get(mount.get("name"), {})
         if mount.get("readOnly") or mount.get("mountPath") == "/dev/shm" or not READ_ONLY_VOLUMES.isdisjoint(volume):
             continue
-        if not SCRATCH_VOLUMES.isdisjoint(volume):
+        if SCRATCH_VOLUMES.isdisjoint(volume):
+            has_lasting_volume = True
+        elif not has_stored_checkpoint:
             return True
-        has_lasting_volume = True
     # A script that has run for long without a checkpoint may save in a way that the hook does not see.
-    if job.has_store and (status.last_checkpoint is not None or not status.min_uptime_reached):
+    if has_stored_checkpoint or (job.has_store and not status.min_uptime_reached):
         return False
     if directory:
         return not outlives_pod(job.spec, directory)

@@ -84,6 +84,8 @@ def _find_obstacle(world: World) -> str | None:
 
 def _find_delay(world: World) -> str | None:
     for slot, report in sorted(world.reports.items()):
+        if report.importing and world.is_attended:
+            return "The libraries first had to be imported."
         if report.importing:
             return f"Pod {slot} first had to import its libraries. A ready spare would have done that in advance."
     return None

@@ -165,8 +165,8 @@ def test_unreadable_spec_is_reported_in_one_line(spec: dict[str, Any], fragments
 
 def test_missing_spec_is_reported() -> None:
     result = body()
-    del result["spec"]["nodes"]
-    assert parse(result).job.problems[0][1] == "spec.nodes is missing; add it and apply the job again"
+    result["spec"]["elastic"] = {}
+    assert parse(result).job.problems[0][1] == "spec.elastic.minNodes is missing; add it and apply the job again"
     del result["spec"]
     assert parse(result).source is None
 

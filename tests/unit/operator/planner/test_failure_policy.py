@@ -378,7 +378,8 @@ def mount(volume_type: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("spec", "keeps_pods"),
     [
-        (SCRIPT | mount("emptyDir"), True),
+        (SCRIPT | mount("emptyDir"), False),
+        (BARE_SCRIPT | mount("emptyDir") | {"checkpoint": {"directory": "/out"}}, True),
         (BARE_SCRIPT, True),
         (BARE_SCRIPT | mount("persistentVolumeClaim"), False),
         (BARE_SCRIPT | mount("persistentVolumeClaim") | {"checkpoint": {"directory": "/tmp/out"}}, True),

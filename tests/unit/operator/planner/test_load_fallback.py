@@ -125,3 +125,21 @@ def test_restored_checkpoint_is_kept_until_its_resume_is_verified(state: StateVe
     plan = job.reconcile(*(job.report(slot, 31, checkpoint_use=CheckpointUse(resume=evidence)) for slot in SLOTS))
     pins = next(iter(plan.directives.values())).keep.pins
     assert (pins.verified, pins.unverified) == ((restored, None) if state is StateVerdict.MATCH else (None, restored))
+
+
+@pytest.mark.parametrize(
+    ("error", "evidence", "steps"),
+    [
+        ("EOFError: Ran out of input", {"may_be_torn": True}, [30, 30, 20]),
+        ("EOFError: Ran out of input", {}, [30, 30, 30]),
+        ("EOFError: Ran out of input", {"may_be_torn": True, "has_continued": True}, [30, 30, 30]),
+        ("ConnectionError: the hub is down", {"may_be_torn": True}, [30, 30, 30]),
+    ],
+)
+def test_unseen_load_counts_as_failed_only_for_a_save_that_may_be_torn(
+    error: str, evidence: dict[str, Any], steps: list[int]
+) -> None:
+    job = crash_after_three_saves()
+    for _ in range(2):
+        job.crash(error, checkpoint_use=CheckpointUse(resume=ResumeEvidence(checkpoint=checkpoint(30), **evidence)))
+    assert job.restored_steps == steps

@@ -8,14 +8,21 @@ from msgspec.structs import replace as replace_fields
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.job import State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, CheckpointUse, RankState, ScriptCheckpoint
 from ciuic_operator.diagnosis.faults import Fault
-from ciuic_operator.model.status import find_warning
+from ciuic_operator.model.status import find_warning, update_status
 from ciuic_operator.model.world import LocalCommand, World
-from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
-from ciuic_operator.planner.recovery.local_restarts import Obstacle, find_obstacle, refuse_start_without_checkpoint
+from ciuic_operator.planner.recovery.failure_policy import may_release_pods, restart_or_fail
+from ciuic_operator.planner.recovery.local_restarts import (
+    Obstacle,
+    Protection,
+    find_obstacle,
+    find_protection,
+    refuse_start_without_checkpoint,
+)
 from tests.support import builders
 
 CRASH = Fault(reason=Reason.RANK_KILLED, slot=0, rank=0, cause="Killed.", exit_code=-9)
@@ -25,6 +32,7 @@ NOTHING = CheckpointUse()
 SAVED = CheckpointUse(newest=ScriptCheckpoint(path="/out/last", step=10))
 MIRRORED = CheckpointUse(newest=ScriptCheckpoint(path="", is_mirrored=True))
 ADAPTER = replace_fields(SAVED, adapter="transformers", stage=1)
+FRAMEWORK = CheckpointUse(newest=ScriptCheckpoint(path="/out/last", step=10, framework="DeepSpeed"))
 ENDED = replace_fields(ADAPTER, has_training_ended=True)
 DECLARED = {"checkpoint": {"directory": "/out"}}
 RESUME_ARGS = {"checkpoint": {"resumeArgs": ["--resume"]}}
@@ -112,3 +120,91 @@ def test_restart_whose_checkpoint_is_gone_does_not_start_over(spec: dict[str, An
     assert refuse_start_without_checkpoint(world) is None
     restarting = world.with_status(restart_or_fail(world, world.job.status, CRASH).status)
     assert (refuse_start_without_checkpoint(restarting) is not None) is is_refused
+
+
+@pytest.mark.parametrize("code", [-2, -15, 130, 143])
+def test_signal_of_a_person_is_recognized_only_in_a_rank(code: int) -> None:
+    world = build_world({}, ADAPTER)
+    assert find_obstacle(world, TRAINED, replace(CRASH, exit_code=code)) is Obstacle.INTERRUPTED
+    assert find_obstacle(world, TRAINED, replace(CRASH, exit_code=code, rank=None)) is None
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        replace(CRASH, reason=Reason.RESTART_REQUESTED),
+        replace(CRASH, reason=Reason.ROLLED_BACK),
+        replace(CRASH, exit_action=ExitAction.RESTART),
+        replace(CRASH, reason=Reason.LOAD_FAILED, checkpoint=CheckpointId(10, 1)),
+    ],
+)
+def test_request_rule_or_failed_load_restarts_a_command_that_has_not_trained(fault: Fault) -> None:
+    assert find_obstacle(build_world({}, NOTHING), LocalCommand(), fault) is None
+
+
+@pytest.mark.parametrize(
+    ("checkpoint", "use", "expected"),
+    [
+        ({}, FRAMEWORK, Protection.ADAPTER),
+        ({}, replace_fields(FRAMEWORK, stage=1), Protection.NONE),
+        ({"directory": "/out"}, NOTHING, Protection.DECLARED_CHECKPOINT),
+        ({"resumeArgs": ["--resume"]}, ADAPTER, Protection.RESUME_ARGS),
+    ],
+)
+def test_protection_follows_the_spec_and_the_saves(
+    checkpoint: dict[str, Any], use: CheckpointUse, expected: Protection
+) -> None:
+    assert find_protection(build_world({"checkpoint": checkpoint}, use).job, use) is expected
+
+
+def test_limit_of_zero_allows_no_restart() -> None:
+    world = build_world({"watchdog": {"restarts": {"max": 0}}}, NOTHING)
+    assert find_obstacle(world, TRAINED, CRASH) is Obstacle.UNPROTECTED
+
+
+def test_report_of_an_earlier_attempt_is_no_protection() -> None:
+    world = build_world({}, ADAPTER).with_status(builders.status(attempt=2, has_trained=True))
+    assert find_obstacle(world, TRAINED, CRASH) is Obstacle.UNPROTECTED
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_other_ranks_may_finish_their_save_only_after_a_signal(is_interrupted: bool) -> None:
+    failure = builders.AgentFailure(reason="RankExit", message="killed", rank=0, exit_code=-9)
+    command = replace(TRAINED, is_interrupted=is_interrupted)
+    world = build_world({}, NOTHING, command, AgentState.RUNNING, failure=failure)
+    status = restart_or_fail(world, world.job.status, CRASH).status
+    assert status.state is (State.RUNNING if is_interrupted else State.FAILED) and not status.warnings
+
+
+@pytest.mark.parametrize("has_ignored", [False, True])
+def test_failure_names_an_ignored_checkpoint(has_ignored: bool) -> None:
+    world = build_world({}, replace_fields(SAVED, has_ignored_checkpoint=has_ignored))
+    reason = restart_or_fail(world, world.job.status, CRASH).status.reason
+    assert reason == (Reason.RESUME_FAILED if has_ignored else Reason.RANK_KILLED)
+
+
+def test_failure_before_the_last_progress_does_not_prevent_a_start() -> None:
+    world = build_world({}, ADAPTER)
+    status = restart_or_fail(world, world.job.status, CRASH).status
+    assert (
+        refuse_start_without_checkpoint(world.with_status(update_status(status, failures_without_progress=0))) is None
+    )
+
+
+def test_pod_starts_over_when_its_checkpoint_is_gone() -> None:
+    world = replace(build_world({}, ADAPTER), local_command=None)
+    restarting = world.with_status(restart_or_fail(world, world.job.status, CRASH).status)
+    assert refuse_start_without_checkpoint(restarting) is None
+
+
+@pytest.mark.parametrize(
+    ("spec", "has_trained", "expected"),
+    [({}, False, State.FAILED), ({}, True, State.RESTARTING), (ALL_RESTARTS, False, State.RESTARTING)],
+)
+def test_trainer_that_has_never_trained_fails_at_once_in_front_of_a_person(
+    spec: dict[str, Any], has_trained: bool, expected: State
+) -> None:
+    job = builders.job(builders.status(has_trained=has_trained), nodes=1, **spec)
+    world = builders.world(job, builders.PODS[:1], {0: builders.exited_report(0, -9)}, is_attended=True)
+    assert restart_or_fail(world, job.status, CRASH).status.state is expected
+    assert not may_release_pods(world, job.status)

@@ -135,13 +135,13 @@ def test_setting_that_defeats_the_resume_makes_it_unverified() -> None:
     assert script.outcome is ResumeOutcome.UNVERIFIED
 
 
-@pytest.mark.parametrize(("is_equal", "text"), [(True, "first batch is the same"), (None, "data was not compared")])
-def test_verified_resume_says_whether_the_data_was_compared(is_equal: bool | None, text: str) -> None:
+@pytest.mark.parametrize(("is_equal", "text"), [(True, "next batch match."), (None, "and learning rate match.")])
+def test_verified_resume_names_what_was_compared(is_equal: bool | None, text: str) -> None:
     script = Script().restart()
     script.report(1, MATCH, MATCH | {"is_batch_equal": is_equal})
     assert script.outcome is ResumeOutcome.VERIFIED and not script.status.warnings
     assert script.status.resume is not None and text in str(script.status.resume.cause)
-    label = "Verified (data compared)" if is_equal else "Verified (data not compared)"
+    label = f"Verified (weights{', optimizer and next batch' if is_equal else ' and optimizer'} match)"
     recorded = script.status.failure_history[0].resume
     assert recorded is not None and recorded.describe_outcome() == label
     (recovered,) = (alert for alert in script.alerts if alert.kind is AlertKind.RECOVERED)
