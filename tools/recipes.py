@@ -31,6 +31,7 @@ def _describe_qwen(*sizes: int) -> dict[str, Any]:
 CONFIGS = {
     "deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B": _describe_qwen(151936, 1536, 8960, 28, 12, 2),
     "deepseek-ai/DeepSeek-R1-Distill-Qwen-7B": _describe_qwen(152064, 3584, 18944, 28, 28, 4),
+    "deepseek-ai/DeepSeek-R1-Distill-Qwen-14B": _describe_qwen(152064, 5120, 13824, 48, 40, 8),
     "deepseek-ai/DeepSeek-R1-Distill-Qwen-32B": _describe_qwen(152064, 5120, 27648, 64, 40, 8),
     "deepseek-ai/DeepSeek-V2-Lite-Chat": {"model_type": "deepseek_v2", **asdict(PRESETS[Preset.DEEPSEEK_V2_LITE])},
 }
@@ -51,7 +52,9 @@ class Recipe:
     def name(self) -> str:
         training = self.read_job()["spec"]["training"]
         model = str(training["model"]["pretrained"]).removeprefix("deepseek-ai/DeepSeek-")
-        return f"{model}, {'LoRA' if 'lora' in training else 'Full'}"
+        if "lora" not in training:
+            return f"{model}, Full"
+        return f"{model}, {'QLoRA' if training['lora'].get('quantize') else 'LoRA'}"
 
     def read_duration(self) -> str:
         """Return the duration that `make bench NAME=recipes` has recorded."""
@@ -81,6 +84,9 @@ class Recipe:
 
 RECIPES = (
     Recipe("deepseekjob.yaml", 24, 32, gpus=("RTX 4090",)),
+    Recipe("recipes/r1-distill-7b-qlora.yaml", 12, 16, gpus=("RTX 4070",)),
+    Recipe("recipes/r1-distill-14b-qlora.yaml", 24, 32, gpus=("RTX 4090",)),
+    Recipe("recipes/r1-distill-32b-qlora.yaml", 32, 32, gpus=("RTX 5090",)),
     Recipe("recipes/r1-distill-7b.yaml", 80, 512),
     Recipe("recipes/r1-distill-32b-lora.yaml", 80, 512),
     Recipe("recipes/v2-lite.yaml", 80, 512, gpus=("H100",), record_tokens=220),

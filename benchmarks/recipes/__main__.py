@@ -1,4 +1,4 @@
-"""Run each recipe at its real size on a simulated GPU without kernels, and model its speed. This takes 5 minutes.
+"""Run each recipe at its real size on a simulated GPU without kernels, and model its speed. This takes 10 minutes.
 
 It updates docs/measurements/benchmarks.md. `make gen` copies the durations from there to the recipes' table.
 """
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.hook.saves.schedule import choose_interval_seconds
+from ciuic_api.training.defaults import EVALUATIONS_PER_RUN
 from ciuic_api.training.memory_estimate import GIB
 from ciuic_api.training.snapshot_layout import MAX_SAVE_INTERVAL_SECONDS
 from ciuic_trainer.checkpoints.schedule import OVERHEAD_FRACTION
@@ -49,7 +50,6 @@ def simulate_gpu(directory: Path) -> None:
         "SIMGPU_COMPUTE": "0",
         "SIMGPU_LAG_SECONDS": "999",  # The memory use then does not depend on the speed of this host.
         "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
-        "PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True",  # As the agent does.
     }
     multiprocessing.set_forkserver_preload(["ciuic_trainer.warm_imports"])
 
@@ -64,11 +64,13 @@ def describe_recipe(recipe: Recipe, result: TrainerResult) -> str:
     overhead = pause_seconds / (math.ceil(interval_seconds / step_seconds) * step_seconds)
     assert training.epochs is not None
     steps = training.epochs * math.ceil(EPOCH_RECORDS / len(result.lengths))
+    evaluation_seconds = (EVALUATIONS_PER_RUN + 1) * training.eval.batches * result.evaluation.compute_seconds(gpu)
+    hours = (steps * step_seconds * (1 + overhead) + evaluation_seconds) / 3600
     return (
         f"| {recipe.name} | {result.estimated_bytes / GIB:.1f} | {result.allocated_bytes / GIB:.1f}"
         f" | {result.passes} x {sum(result.lengths) // ranks // result.passes:,} | {result.step.launches:,}"
         f" | {result.step.sent_bytes / 1e9:.0f} | {result.step.cpu_seconds:.1f} | {step_seconds:.1f}"
-        f" | {pause_seconds:.1f} s, {overhead:.1%} | {steps * step_seconds * (1 + overhead) / 3600:.1f} h ({gpu}) |\n"
+        f" | {pause_seconds:.1f} s, {overhead:.1%} | {hours:.1f} h ({gpu}) |\n"
     )
 
 
@@ -96,6 +98,8 @@ def main() -> None:
             training, ranks, _ = recipe.plan()
             result = run_rank("run_trainer", recipe, Path(tempfile.mkdtemp(dir=directory)))
             recipe_rows += describe_recipe(recipe, result)
+            if training.is_quantized:  # The control's model would not fit these GPUs.
+                continue
             if training.expert_parallel == 1:
                 control_rows += compare_with_control(recipe, result, CONTROL_BATCH_SIZE)
             if ranks == 1:
@@ -122,7 +126,7 @@ It assumes the following:
 {RECIPES[-1].record_tokens} for V2-Lite. Experts get equally many tokens.
 - A save computes the digests and copies {SNAPSHOT_BYTES_PER_SECOND / 1e9:.0f} GB/s for each GPU, as often as the \
 schedule ever allows.
-- The download, the start, evaluations and the export take no time.
+- A run evaluates {EVALUATIONS_PER_RUN + 1} times. The download, the start and the export take no time.
 
 ## Recipes compared with transformers
 

@@ -1,6 +1,7 @@
 """Counts the work of a function on a simulated GPU. The process must have no_kernels.c preloaded."""
 
 import ctypes
+import math
 import re
 import time
 from collections.abc import Callable
@@ -49,6 +50,8 @@ class _Roofline(TorchDispatchMode):
         moved_bytes = _count_bytes(result) + _count_bytes(args[1:] if _SKIPS_FIRST_ARGUMENT.match(name) else args)
         if "adam" in name:  # It reads four tensors and writes three.
             moved_bytes = 7 * _count_bytes(args[0])
+        if name == "gemm_4bit":  # With many tokens, it writes the dequantized matrix and reads it again.
+            moved_bytes += 2 * math.prod(args[2]) * args[0].element_size()
         flops = self._count_flops(name, args)
         for gpu, rates in GPUS.items():
             self.seconds[gpu] += rates.compute_kernel_seconds(flops, moved_bytes)
@@ -58,6 +61,8 @@ class _Roofline(TorchDispatchMode):
         if name in ("mm", "addmm", "bmm", "_grouped_mm"):
             left, right = args[1:3] if name == "addmm" else args[:2]
             return float(2 * left.numel() * right.shape[-1])
+        if name == "gemm_4bit":
+            return float(2 * args[0].numel() * args[2][0])
         if "attn" in name or "attention" in name:
             # Causal attention skips half of the keys, but reaches only about half the rate of a matrix product.
             products = 5 if "backward" in name else 2

@@ -19,7 +19,9 @@ class Gpu(NamedTuple):
 
 
 GPUS = {
+    "RTX 4070": Gpu(0.8 * 58e12, 0.43e12, 20e9),
     "RTX 4090": Gpu(0.8 * 165e12, 0.85e12, 20e9),
+    "RTX 5090": Gpu(0.8 * 209e12, 1.5e12, 40e9),
     "A100": Gpu(0.8 * 312e12, 1.7e12, 220e9),
     "H100": Gpu(0.7 * 989e12, 2.8e12, 350e9),
 }
@@ -41,6 +43,8 @@ class Work(NamedTuple):
 
 class TrainerResult(NamedTuple):
     step: Work
+    evaluation: Work
+    """The forward passes over the records of one step."""
     digests: Work
     lengths: list[int]
     """The tokens in each record of the measured step, on all ranks."""

@@ -16,6 +16,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from ciuic_api.training.spec import Training
 from ciuic_trainer.checkpoints.snapshot import compute_state_digests
+from ciuic_trainer.metrics.evaluate import Evaluation
 from ciuic_trainer.model import expert_parallel
 from ciuic_trainer.trainer import Trainer
 from tests.component.train.published_configs import SUPPORTED
@@ -32,6 +33,9 @@ SKIPPED_FUNCTIONS = (
     "ciuic_trainer.trainer.join_process_group",
     "ciuic_trainer.model.document_mask.require_isolation",
     "ciuic_trainer.engine_builder.load_pretrained_weights",
+    "ciuic_trainer.model.quantized.read_tensors",
+    "ciuic_trainer.model.pretrained.WeightIndex.__init__",
+    "ciuic_trainer.trainer.require_room",
     "ciuic_trainer.engine_builder.verify_dtypes",
     "ciuic_trainer.trainer.compute_frozen_digest",
     "ciuic_trainer.kernels.selection.require_close",
@@ -50,10 +54,13 @@ SKIPPED_FUNCTIONS = (
 def run_trainer(recipe: Recipe, directory: Path) -> TrainerResult:
     """Train on as many records as one step has, so that all steps do the same work."""
     planned, ranks, budget = recipe.plan()
+    if ranks > 1:  # As the agent does.
+        os.environ["PYTORCH_CUDA_ALLOC_CONF"] = "expandable_segments:True"
     _join_as_rank_0(ranks)
     # The allocator then raises an error if the recipe does not fit.
     torch.cuda.set_per_process_memory_fraction(recipe.gpu_gb * 10**9 / torch.cuda.mem_get_info()[1])
     patch("ciuic_trainer.trainer.measure_available_memory", lambda *_: replace(budget, snapshots=None)).start()
+    patch("ciuic_trainer.model.pretrained.WeightIndex.map_tensors", lambda _, shapes: dict.fromkeys(shapes, ())).start()
     if planned.expert_parallel > 1:
         _route_evenly(planned.expert_parallel)
 
@@ -75,7 +82,10 @@ def run_trainer(recipe: Recipe, directory: Path) -> TrainerResult:
     job.train_step()
     passes = len(job.train_step().micro_losses)
     job.stepper = stepper
+    one_batch = job.training.model_copy(update={"eval": job.training.eval.model_copy(update={"full": True})})
+    evaluation = Evaluation(job.samples, one_batch, env, job.device)
     return TrainerResult(
+        evaluation=measure(lambda: evaluation.loss(job.engine), recipe.record_tokens),
         step=measure(job.train_step, recipe.record_tokens),
         digests=measure(lambda: compute_state_digests(job.engine), 0),
         lengths=[job.samples.count_tokens(job.order.sample(index)) for index in range(job.epoch.samples)],
@@ -98,7 +108,7 @@ def run_control(recipe: Recipe, lengths: list[int], micro_batch_size: int) -> Co
     model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": True})
     if training.lora is not None:
         model.enable_input_require_grads()
-        adapters = LoraConfig(r=training.lora.rank, target_modules="all-linear")
+        adapters = LoraConfig(r=training.lora.get_rank(), target_modules="all-linear")
         model = get_peft_model(model, adapters, autocast_adapter_dtype=False)
     config = {
         "train_micro_batch_size_per_gpu": micro_batch_size,

@@ -1,4 +1,4 @@
-# Trains LoRA adapters for a published chat model on two CPU ranks. See docs/guides/lora.md.
+# Trains LoRA adapters for a published chat model on two CPU ranks. See docs/guides/fine-tune.md.
 # Start it with `kubectl deepseek run -f`, which uploads the data file to the default store of the namespace.
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
@@ -16,6 +16,6 @@ spec:
     epochs: 2
     sequenceLength: 512
     microBatchSize: 2
+    accumulation: {steps: 1} # 4 records per step
     learningRate: {peak: 1.0e-3, warmupSteps: 0}
     snapshots: {everySteps: 2}
-    export: {format: Adapter} # or Merged

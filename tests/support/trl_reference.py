@@ -6,8 +6,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from ciuic_api.training.memory_estimate import ActivationCheckpointing
-from ciuic_api.training.spec import Training
+from ciuic_api.training.spec import ActivationCheckpointing, Training
 
 MODEL_ID = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -32,12 +31,36 @@ def read_samples(training: Training, dataset: Path) -> list[dict[str, list[int]]
     ]
 
 
-def train_with_trl(training: Training, records: list[dict[str, Any]]) -> tuple[list[float], list[float]]:
-    """Train on the records in order. Return the loss of each step, and the seconds of each step but the first."""
+def load_base_model(name: str, *, is_quantized: bool) -> Any:
+    """Load a model in fp32, or as TRL's and LLaMA-Factory's recipes for QLoRA do."""
+    import torch
+    from transformers import AutoModelForCausalLM, BitsAndBytesConfig
+
+    if not is_quantized:
+        return AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    config = BitsAndBytesConfig(
+        load_in_4bit=True,
+        bnb_4bit_quant_type="nf4",
+        bnb_4bit_use_double_quant=True,
+        bnb_4bit_compute_dtype=torch.float32,
+    )
+    model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, quantization_config=config)
+    for layer in model.modules():
+        layer.support_avx512bf16_for_cpu = False  # An evaluation would otherwise compute in bf16 on some CPUs.
+    return model
+
+
+def train_with_trl(
+    training: Training, records: list[dict[str, Any]], held_out: list[dict[str, Any]] | None = None
+) -> tuple[list[float], list[float]]:
+    """Train on the records in order. Return the loss of each step, and the seconds of each step but the first.
+
+    With `held_out` records, their loss after the last step follows the other losses.
+    """
     import torch
     from datasets import Dataset
     from peft import LoraConfig, get_peft_model
-    from transformers import AutoModelForCausalLM, TrainerCallback
+    from transformers import TrainerCallback
     from trl import SFTConfig, SFTTrainer
 
     assert training.lora is not None
@@ -54,10 +77,13 @@ def train_with_trl(training: Training, records: list[dict[str, Any]]) -> tuple[l
             losses.append(loss.item())  # The log has only a few digits.
             return loss
 
-    base = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
+    base = load_base_model(str(training.model.pretrained), is_quantized=training.is_quantized)
     torch.manual_seed(training.seed)
     lora = LoraConfig(
-        task_type="CAUSAL_LM", r=training.lora.rank, lora_alpha=training.lora.get_alpha(), target_modules="all-linear"
+        task_type="CAUSAL_LM",
+        r=training.lora.get_rank(),
+        lora_alpha=training.lora.get_alpha(),
+        target_modules="all-linear",
     )
     model = get_peft_model(base, lora)
     optimizer = torch.optim.AdamW(
@@ -84,6 +110,15 @@ def train_with_trl(training: Training, records: list[dict[str, Any]]) -> tuple[l
             report_to="none",
             disable_tqdm=True,
         )
-        dataset = Dataset.from_list(records)
-        Trainer(model, config, train_dataset=dataset, optimizers=(optimizer, schedule), callbacks=[Recorder()]).train()
+        trainer = Trainer(
+            model,
+            config,
+            train_dataset=Dataset.from_list(records),
+            eval_dataset=Dataset.from_list(held_out) if held_out else None,
+            optimizers=(optimizer, schedule),
+            callbacks=[Recorder()],
+        )
+        trainer.train()
+        if held_out:
+            losses.append(trainer.evaluate()["eval_loss"])
     return losses, [end - start for start, end in itertools.pairwise(times)]

@@ -3,7 +3,7 @@
     torchrun --nproc-per-node 2 -m ciuic_trainer training.json
 
 training.json contains a `spec.training`. A standalone run has no progress monitoring and writes no checkpoints.
-On SIGTERM, all ranks finish the current step, write a final checkpoint and exit.
+On SIGTERM, all ranks finish the current step, write a final checkpoint and exit; see `stop_request.py`.
 
 Exit codes:
     0   All steps completed.
@@ -17,7 +17,6 @@ import atexit
 import gc
 import importlib
 import os
-import signal
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -33,11 +32,13 @@ from ciuic.ipc import fault_injection, flight_recorder, fork_points, progress, r
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.system import ptrace
+from ciuic_api.names import localize_commands
 from ciuic_api.spec.elastic import find_partition_error
-from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
+from ciuic_api.training.deepspeed_conflicts import find_deepspeed_error
 from ciuic_api.training.spec import LENGTH_REQUIRED, Training
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
+from ciuic_trainer import library_notices, stop_request
 from ciuic_trainer.errors import (
     ConfigurationError,
     DivergedError,
@@ -50,41 +51,31 @@ from ciuic_trainer.errors import (
 FAILED_EXIT_CODE = 1
 
 
-class StopRequest:
-    """Records that SIGTERM was received, so that the training loop can stop after the current step."""
-
-    def __init__(self) -> None:
-        self._requested = False
-        signal.signal(signal.SIGTERM, self._handle_signal)
-
-    def __call__(self) -> bool:
-        return self._requested
-
-    def _handle_signal(self, _signal: int, _frame: object) -> None:
-        self._requested = True
-
-
 def main(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
-    stop_requested = StopRequest()  # Install the handler before the slow imports.
+    stop_request.install()  # This must precede the slow imports.
     ptrace.allow_tracing()
     flight_recorder.start_dump_server(environ)
     fault_injection.install_handler(environ)
-    is_resumed = False
+    is_resumed = is_local = False
     with tempfile.TemporaryDirectory(prefix="ciuic-rank-") as scratch:
         try:
             env = read_rank_env(environ, Path(scratch))
             is_resumed = env.restore is not None
+            is_local = env.is_local
+            if not is_resumed:
+                stop_request.exit_until_deferred()
             training = read_training(env, arguments)
             from .trainer import train
 
             try:
-                is_complete = train(env, training, stop_requested)
+                is_complete = train(env, training, stop_request.is_requested)
             except DivergedError as error:
                 Sender(env.messages_socket).send(RollbackRequested(env.rank, error.rollback))
                 raise
             return 0 if is_complete else STOPPED_EXIT_CODE
         except TrainerError as error:
-            print(FATAL_ERROR_PREFIX.format(rank=environ.get("RANK", "?")) + str(error), file=sys.stderr, flush=True)
+            message = localize_commands(str(error)) if is_local else str(error)
+            print(FATAL_ERROR_PREFIX.format(rank=environ.get("RANK", "?")) + message, file=sys.stderr, flush=True)
             return choose_exit_code(error, is_resumed=is_resumed)
 
 
@@ -176,6 +167,7 @@ def exit_immediately(code: int) -> NoReturn:
 if __name__ == "__main__":
     # PyTorch would replace some operators with Triton kernels, which need a C compiler and Python's headers.
     os.environ.setdefault("TORCH_DISABLE_NATIVE_JIT", "1")
+    library_notices.redirect(has_log=True)
     if fork_points.STANDBY_ENV in os.environ:
         stand_by(Path(os.environ[fork_points.STANDBY_ENV]), sys.argv[1:])
         del sys.argv[1:]

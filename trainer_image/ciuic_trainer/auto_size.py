@@ -30,7 +30,7 @@ def fit_to_memory(
         saved_length = read_run_metadata(env, env.restore).sequence_length
         training = training.model_copy(update={"sequence_length": saved_length})
     splits = [Split.TRAIN]
-    if training.eval.every_steps and training.eval.path is None:
+    if training.eval.is_enabled and training.eval.path is None:
         splits.append(Split.HELD_OUT)
     longest = max_sequence_length(sources, splits)
     # Check the smallest size of an elastic job now, instead of failing when a node is lost.

@@ -22,8 +22,8 @@ import torch
 
 from ciuic.protocol.units import format_bytes
 from ciuic_api.training.deepspeed_config import ZERO, OffloadDevice
-from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS, ActivationCheckpointing, keeps_weights_gathered
-from ciuic_api.training.spec import Training
+from ciuic_api.training.memory_estimate import BUCKET_ELEMENTS, keeps_weights_gathered
+from ciuic_api.training.spec import ActivationCheckpointing, Training
 from ciuic_trainer.engine.adapter import (
     Engine,
     TensorFunction,
@@ -53,6 +53,7 @@ from ciuic_trainer.model.init import (
 )
 from ciuic_trainer.model.precision import PrecisionChoice, compute_in_fp8, compute_in_fp32, select_layers
 from ciuic_trainer.model.pretrained import load_pretrained_weights
+from ciuic_trainer.model.quantized import allocate_other_weights, build_without_weights, load_quantized_weights
 from ciuic_trainer.model.trainable import add_adapters, freeze_indexers, freeze_parameters, select_adapted_layers
 from ciuic_trainer.optim.param_groups import build_parameter_groups
 from ciuic_trainer.pretrained.source import Pretrained
@@ -117,16 +118,22 @@ def build_engine(
     """
     import_lazy_modules()
     config = build_deepspeed_config(training, precision.dtype, device)
-    model = _build_partitioned_model(training, device, precision.dtype, pretrained, config)
+    model = _build_model(training, device, precision.dtype, pretrained, config)
+    continued = pretrained.adapter if pretrained else None
 
     if pretrained is not None:  # Indexers can get no gradient, so weight decay would only shrink them.
         freeze_indexers(model)
     freeze_parameters(model, training.freeze)
-    adapted_layers = select_adapted_layers(model, training.lora) if training.lora else []
+    adapted_layers = []
+    if training.lora is not None:
+        adapted_layers = select_adapted_layers(model, training.lora, continued.layers if continued else None)
+    if training.is_quantized:
+        allocate_other_weights(model, device.torch, precision.dtype)
+        deepspeed.zero.Init(module=model, config_dict_or_path=config)
     if pretrained is not None and (adapted_layers or not all(weight.requires_grad for weight in model.parameters())):
         fresh = True  # Checkpoints do not contain frozen weights.
     deepspeed.utils.set_z3_leaf_modules(model, layer_classes(model))  # Gather each recomputed layer as a unit.
-    _fill_weights(model, training.seed, device, precision.dtype, pretrained, fresh=fresh)
+    _fill_weights(model, training, device, precision.dtype, pretrained, fresh=fresh)
 
     in_fp32, in_bf16 = select_layers(model, training.linear_precision)
     compute_in_fp32(model, in_fp32)
@@ -134,55 +141,66 @@ def build_engine(
         length = training.get_sequence_length()
         compute_in_fp8(model, exclude=in_fp32 | in_bf16, sequence_length=length, emulate=device.is_cpu)
     if training.lora is not None:
-        add_adapters(model, training.lora, adapted_layers, training.seed)
+        add_adapters(model, training.lora, adapted_layers, training.seed, continued.load_weights if continued else None)
     return _initialize_engine(model, training, device, config)
 
 
-def _build_partitioned_model(
+def _build_model(
     training: Training, device: Device, dtype: torch.dtype, pretrained: Pretrained | None, config: dict[str, Any]
 ) -> Any:
-    """Build the model with each parameter partitioned over the ranks. Its matrices are uninitialized."""
+    """Build the model with uninitialized matrices. A model that will be quantized has no weights yet."""
     if pretrained is None:
         model_config = build_transformers_config(training.model, training.get_sequence_length())
     else:
         model_config = build_transformers_config(pretrained.spec, training.get_sequence_length(), pretrained.directory)
     model_config._experts_implementation = choose_expert_implementation(model_config, device.torch, dtype)
     init_distributed(device.backend)
+    if training.is_quantized:
+        model = build_without_weights(model_config)
+    else:
+        model = _build_partitioned_model(model_config, training, config)
+    if training.activation_checkpointing is ActivationCheckpointing.DISABLED:
+        model.activation_checkpointing_disable()
+    return model
+
+
+def _build_partitioned_model(model_config: Any, training: Training, config: dict[str, Any]) -> Any:
     # The dtype argument of zero.Init is ignored on devices without fp16.
     with skip_matrix_initialization(), deepspeed.zero.Init(config_dict_or_path=config):
         model = build_model(model_config)
     unify_dtypes(model)
     for name, parameter in model.named_parameters():
         # Frozen vectors are safe without pretrained weights, because every start recreates the same values.
-        if not parameter.requires_grad and pretrained is None and len(gathered_shape(parameter)) > 1:
+        if not parameter.requires_grad and training.model.pretrained is None and len(gathered_shape(parameter)) > 1:
             raise ConfigurationError(
                 f"training.model: {name} is not trained, so checkpoints would not include it; choose another model_type"
             )
     if training.expert_parallel > 1:
         with skip_matrix_initialization():
             distribute_experts(model, training.expert_parallel)
-    if training.activation_checkpointing is ActivationCheckpointing.DISABLED:
-        model.activation_checkpointing_disable()
     return model
 
 
 def _fill_weights(
-    model: Any, seed: int, device: Device, dtype: torch.dtype, pretrained: Pretrained | None, *, fresh: bool
+    model: Any, training: Training, device: Device, dtype: torch.dtype, pretrained: Pretrained | None, *, fresh: bool
 ) -> None:
     """Give the model random or pretrained weights if `fresh`, and otherwise placeholders."""
     reset_buffers(model, device.torch)
     for buffer in model.buffers():  # Different processors may round the initial values differently.
         torch.distributed.broadcast(buffer, 0)
     if pretrained is None:
-        initialize_weights(model, seed, fresh=fresh)
+        initialize_weights(model, training.seed, fresh=fresh)
         verify_initialization(model, device.torch, dtype, matrices=fresh)
         return
     verify_dtypes(model, dtype)
     prepare_for_loading(model)
     if fresh:
-        load_pretrained_weights(model, pretrained.open_weights(), pretrained.read_block_size())
+        files = pretrained.open_weights()
+        load_pretrained_weights(model, files, pretrained.read_block_size())
+        if training.is_quantized:
+            load_quantized_weights(model, files, pretrained.read_block_size())
     else:
-        initialize_weights(model, seed, fresh=False)
+        initialize_weights(model, training.seed, fresh=False)
 
 
 def _initialize_engine(model: torch.nn.Module, training: Training, device: Device, config: dict[str, Any]) -> Engine:
@@ -224,7 +242,7 @@ def allocate_zeros_on_disk(tensor: torch.Tensor, directory: str) -> torch.Tensor
     except OSError as error:
         raise ResourceError(
             f"{ZERO}: nvme_path {directory} cannot store {format_bytes(tensor.nbytes)}: {error.strerror};"
-            " mount a local disk with enough free space there, using spec.cache or podTemplate"
+            " choose a directory on a local disk with enough free space"
         ) from error
     return torch.frombuffer(mapped, dtype=tensor.dtype).view(tensor.shape)
 

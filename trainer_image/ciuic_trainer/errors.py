@@ -49,3 +49,12 @@ class DivergedError(TrainerError):
 
 class RankMismatchError(TrainerError):
     """State that must be identical on all ranks differs between them."""
+
+
+def describe_trl_command(method: str) -> str:
+    """Return the advice to train with TRL's `sft`, `dpo` or `kto`, which the trainer's packages include."""
+    return (
+        f"train with TRL under the same protection: `kubectl deepseek run -- trl {method} --model_name_or_path MODEL"
+        " --dataset_name DATA_DIRECTORY --output_dir out --use_peft --lora_target_modules all-linear`. For QLoRA,"
+        " add --load_in_4bit. Without a GPU, add --use_cpu --bf16=false"
+    )

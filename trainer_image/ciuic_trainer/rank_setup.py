@@ -6,6 +6,7 @@ A vendor's PyTorch plugin is imported only when the job uses that vendor.
 import importlib
 import os
 import random
+import re
 from datetime import timedelta
 from typing import Any
 
@@ -18,12 +19,13 @@ import torch.utils.deterministic
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_cpu import count_usable_cpus
+from ciuic_api.installation import INSTALL_FOR_CUDA_12, INSTALL_FOR_DRIVER
 from ciuic_api.training.memory_estimate import MemoryBudget, estimate_file_bytes
 from ciuic_api.training.snapshot_layout import SnapshotSpace
 from ciuic_api.training.spec import Training
 from ciuic_store.snapshots.disk import measure_disk_room
 from ciuic_trainer.engine.device import Device, find_vendor
-from ciuic_trainer.errors import ResourceError
+from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.kernels.varlen_attention import has_kernel
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
@@ -32,6 +34,7 @@ minutes."""
 NODE_MEMORY_FRACTION = 0.9
 """Snapshots fill the node's memory only up to this share, so that the kubelet does not evict a pod that has no
 limit."""
+_ARCHITECTURE = re.compile(r"(sm|compute)_(\d+)(\d)")
 
 
 def measure_available_memory(device: Device, env: RankEnv, training: Training) -> MemoryBudget:
@@ -83,13 +86,39 @@ def open_device(env: RankEnv, *, deterministic: bool) -> Device:
         make_deterministic()
     module = torch.get_device_module(vendor.device)
     if not module.is_available():
+        if env.is_local:
+            raise ConfigurationError(
+                f"PyTorch {torch.__version__} cannot use the {vendor.device} device; install the build for your driver"
+                f" with `{INSTALL_FOR_DRIVER}`, or train on the CPU with --gpus 0"
+            )
         raise ResourceError(f"accelerator {env.accelerator!r}: this pod has no {vendor.device} device")
     torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS") or max(1, count_usable_cpus() // env.local_world_size)))
     if vendor.device == "cpu":
         os.environ.setdefault("LOCAL_SIZE", str(env.local_world_size))  # DeepSpeed would start numactl every step
         return Device(torch.device("cpu"), module, vendor.backend)
     module.set_device(env.local_rank)
-    return Device(torch.device(vendor.device, env.local_rank), module, vendor.backend)
+    device = Device(torch.device(vendor.device, env.local_rank), module, vendor.backend)
+    require_kernels(device, is_local=env.is_local)
+    return device
+
+
+def require_kernels(device: Device, *, is_local: bool) -> None:
+    """Raise ConfigurationError if this build of PyTorch has no code for an NVIDIA GPU."""
+    if device.torch.type != "cuda" or torch.version.cuda is None:
+        return
+    major, minor = device.module.get_device_capability(device.torch)
+    matches = filter(None, map(_ARCHITECTURE.match, device.module.get_arch_list()))
+    built = [(match[1], (int(match[2]), int(match[3]))) for match in matches]
+    # A binary runs on later GPUs of its generation, and PTX on all later ones.
+    if not built or any(first <= (major, minor) and (kind == "compute" or first[0] == major) for kind, first in built):
+        return
+    if (major, minor) < min(first for _, first in built):
+        remedy = f"install an older one with `{INSTALL_FOR_CUDA_12}`" if is_local else "use an image built for CUDA 12"
+    else:
+        remedy = f"install a newer one with `{INSTALL_FOR_DRIVER}`" if is_local else "use an image with a newer one"
+    raise ConfigurationError(
+        f"PyTorch {torch.__version__} has no code for the {device.name} (compute capability {major}.{minor}); {remedy}"
+    )
 
 
 def make_deterministic() -> None:

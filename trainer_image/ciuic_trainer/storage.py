@@ -28,6 +28,7 @@ from ciuic_store.backends.base import (
     StoreError,
     StoreRejectedError,
 )
+from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import FEW_THREADS
@@ -141,6 +142,9 @@ class RemoteFolder:
         return contents
 
     def write(self, name: str, create: Callable[[Path], object]) -> None:
+        if isinstance(store := self.store, DirectoryStore):  # The temporary directory is often on a small disk.
+            self.wait_for(lambda: store.write_file(self.prefix + name, create))
+            return
         with tempfile.TemporaryDirectory(prefix="ciuic-upload-") as scratch:
             create(Path(scratch, "file"))
             self.upload(name, Path(scratch, "file"))
@@ -186,6 +190,12 @@ def open_folder(path: str, env: RankEnv, field: str) -> Folder:
     if path.startswith((S3_SCHEME, RUN_SCHEME)):
         return open_remote_folder(path, env, field)
     return LocalFolder(Path(path))
+
+
+def find_run_directory(env: RankEnv) -> Path | None:
+    """Return the directory of the job's run, if its store is on a file system."""
+    run = msgspec.json.decode(env.store, type=StoreConfig) if env.store is not None else None
+    return Path(run.directory, run.prefix) if run is not None and run.directory is not None else None
 
 
 def open_remote_folder(url: str, env: RankEnv, field: str) -> RemoteFolder:

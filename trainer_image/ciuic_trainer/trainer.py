@@ -36,6 +36,7 @@ from ciuic.ipc.messages import RankWarning, Sender, SettingsResolved
 from ciuic.ipc.progress import Phase, ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.units import format_bytes
+from ciuic_api.plurals import format_count
 from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.memory_estimate import Estimate
@@ -64,7 +65,7 @@ from ciuic_trainer.metrics.log import Log, format_fp32
 from ciuic_trainer.metrics.mfu import UsageMeter
 from ciuic_trainer.metrics.profiling import Profiler
 from ciuic_trainer.model.moe_balance import ExpertBalance
-from ciuic_trainer.model.parts import find_biased_routers, list_parameters_without_gradient
+from ciuic_trainer.model.parts import count_quantized_weights, find_biased_routers, list_parameters_without_gradient
 from ciuic_trainer.model.precision import choose_precision, compile_fp8, get_effective_precision
 from ciuic_trainer.model.trainable import compute_frozen_digest, count_parameters, verify_frozen_digest
 from ciuic_trainer.optim.dynamic_accumulation import (
@@ -80,16 +81,20 @@ from ciuic_trainer.optim.param_groups import LearningRates, set_learning_rates
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
 from ciuic_trainer.optim.step_hook import OptimizerStepHook
 from ciuic_trainer.preparation.job_data import JobData, open_validation_data
-from ciuic_trainer.pretrained.source import open_pretrained, resolve_model, resolve_new_model
+from ciuic_trainer.pretrained.source import RankModelReader, resolve_model, resolve_new_model
 from ciuic_trainer.rank_setup import join_process_group, measure_available_memory, open_device, seed_everything
 
+from . import stop_request
 from .anomaly_monitor import AnomalyMonitor
 from .auto_size import fit_to_memory, free_snapshot_memory
 from .device_speed import measure_rank_speeds
 from .engine_builder import build_engine
 from .kernels.selection import enable_kernels
 from .model import document_mask
+from .model.quantized import require_quantization
+from .room import require_room
 from .step import Stepper, StepResult
+from .storage import find_run_directory
 
 EXPERTS_EVERY_STEPS = 100
 """The interval for logging the load of every expert. For DeepSeek-V3, that is 15,000 numbers."""
@@ -126,6 +131,8 @@ class Trainer:
         self.device = open_device(env, deterministic=training.deterministic)
         join_process_group(env, self.device)
         self.spec = training
+        if training.is_quantized:
+            require_quantization(self.device)
         restored = read_run_metadata(env, env.restore) if env.restore else None
         training = self._setup_pretrained(training, restored)
         training = self._open_data(training, restored)
@@ -134,6 +141,8 @@ class Trainer:
         self._setup_memory(training)
         self.export = CompletionExport(self.training, self.pretrained, self.data, env)
         self.export.check_destination(restored)
+        if restored is None and env.local_rank == 0:
+            require_room(self.training, self.export.settings, self.pretrained, env, find_run_directory(env))
 
         self._setup_data()
         self._setup_model()
@@ -164,6 +173,7 @@ class Trainer:
         """Train from the restored state. Return True after the last step, or False after a stop request."""
         self._log_start()
         self._warm_up()
+        stop_request.defer()
         while self.state.step < self.training.get_steps():
             self.profiler.before_step(self.state.step + 1)
             result = self.train_step()
@@ -237,11 +247,10 @@ class Trainer:
         self.pretrained = None
         if training.model.pretrained is None:
             return resolve_new_model(training)
-        saved_revision = restored.pretrained_revision if restored else None
         with progress.phase(Phase.DATA):
-            self.pretrained = open_pretrained(training.model, self.env, saved_revision)
-        self.log.info(f"model: {training.model.pretrained}, revision {self.pretrained.revision}")
-        return resolve_model(training, self.pretrained)
+            self.pretrained = RankModelReader(self.env).open(training.model, restored)
+            self.log.info(f"model: {self.pretrained.describe()}")
+            return resolve_model(training, self.pretrained)
 
     def _open_data(self, unresolved: Training, restored: RunMetadata | None) -> Training:
         """Open or tokenize the datasets.
@@ -259,9 +268,9 @@ class Trainer:
             self.defaults = choose_defaults(training, self.sources, world_size)
             training = unresolved.resolve(world_size, self.defaults)
         self.validation = open_validation_data(training, model_dir, self.env, self.log.info)
-        if training.eval.every_steps and self.validation is None and not self._has_held_out_records():
+        if training.eval.is_enabled and self.validation is None and not self._has_held_out_records():
             self.log.info("data: no records are held out, so the model is not evaluated")
-            return training.model_copy(update={"eval": training.eval.model_copy(update={"every_steps": 0})})
+            return training.without_evaluation()
         return training
 
     def _has_held_out_records(self) -> bool:
@@ -301,7 +310,7 @@ class Trainer:
         )
         self.samples = index_split(split=Split.TRAIN)
         if self.validation is None:
-            self.held_out = index_split(split=Split.HELD_OUT, required=training.eval.every_steps > 0)
+            self.held_out = index_split(split=Split.HELD_OUT, required=training.eval.is_enabled)
         else:
             require_compatible_sources((*self.sources, *self.validation.sources), training.model)
             self.held_out = index_split(sources=self.validation.sources, split=Split.TRAIN)
@@ -428,6 +437,7 @@ class Trainer:
             self.load_monitor = LoadMonitor(partial(read_nvml_load, self.device.get_nvml_uuid()), warn)
 
     def _setup_checkpoints(self) -> None:
+        adapter = self.pretrained.adapter if self.pretrained else None
         self.metadata = RunMetadata(
             compatibility_key=self.env.compatibility_key or build_compatibility_key(self.spec),
             data_digest=compute_data_digest(self.sources),
@@ -436,7 +446,9 @@ class Trainer:
             overrides_tokenizer=self.data.overrides_tokenizer,
             stop_token=self.data.stop_token,
             pretrained_revision=self.pretrained.revision if self.pretrained else None,
+            adapter_revision=adapter.revision if adapter else None,
             frozen_digest=self.frozen_digest,
+            prompt_format=self.training.data.prompt_format,
             export_claim=self.export.claim,
             defaults=self.defaults,
         )
@@ -471,10 +483,11 @@ class Trainer:
 
     def _is_evaluation_due(self, *, final: bool) -> bool:
         settings = self.training.eval
-        if not settings.every_steps:
+        if not settings.is_enabled:
             return False
         if settings.every_epochs is not None:
             return final or self._crosses_interval(settings.every_epochs)
+        assert settings.every_steps is not None
         return final or self.state.step % settings.every_steps == 0
 
     def _crosses_interval(self, every_epochs: float) -> bool:
@@ -513,7 +526,7 @@ class Trainer:
         self.log.record("end", step=state.step, reason="complete", seconds=round(time.monotonic() - self.start_time, 3))
         summary = f"complete: {state.step} steps"
         if state.eval_loss is not None:
-            summary += f", held-out loss {state.eval_loss} (best at step {state.best_eval_step})"
+            summary += f", held-out loss {format_fp32(state.eval_loss)} (best at step {state.best_eval_step})"
         self.log.info(summary)
         self.progress.enter(Phase.EXIT)
 
@@ -630,11 +643,13 @@ class Trainer:
             seconds=round(time.monotonic() - self.start_time, 3),
         )
         origin = f"continues after step {step} ({env.restore})" if env.restore else "starts at step 0"
-        ranks = f"{env.world_size} {self.device.torch.type} ranks"
+        ranks = format_count(env.world_size, f"{self.device.torch.type} rank")
         self.log.info(f"attempt {env.attempt}: {self.parameter_count:,} parameters on {ranks}, {origin}")
         if self.trainable_count != self.parameter_count:
             kind = "adapter parameters" if self.training.lora else "parameters"
             self.log.info(f"model: {self.trainable_count:,} {kind} are trained, and the rest is frozen")
+        if quantized := count_quantized_weights(self.engine.module):
+            self.log.info(f"model: {quantized / self.parameter_count:.0%} of the frozen weights are held in 4 bits")
         profile = self.training.profile
         if profile is not None and profile.from_step <= step:
             self.log.info(

@@ -219,7 +219,7 @@ class JobSpec(Schema):
     """The DeepSeekJobClass that provides the settings which the job leaves out. Defaults to the default class of the
     namespace. An empty string selects no class. The job keeps the settings that the class had when the job was
     created."""
-    nodes: Annotated[int, bounded(1, 4096)]
+    nodes: Annotated[int, bounded(1, 4096)] = 1
     """The number of training pods. Several pods can be scheduled on the same Kubernetes node."""
     ranks_per_node: Annotated[int, bounded(1, 64)] = 1
     """The number of training processes in each pod, one per accelerator."""

@@ -19,7 +19,7 @@ from ciuic_api.spec.pod.validation import (
     find_trainer_container,
     find_workspace_errors,
 )
-from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
+from ciuic_api.training.deepspeed_conflicts import find_deepspeed_error
 from ciuic_api.training.spec import DATA_REQUIRED, LENGTH_REQUIRED, Training
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 

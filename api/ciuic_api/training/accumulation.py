@@ -80,8 +80,8 @@ class Accumulation(Schema):
     )
 
     steps: Annotated[int | None, bounded(1, 65536)] = None
-    """The number of micro-steps per optimizer step. Defaults to 1, or to 8 in the mode ByStep. If microBatchSize is
-    not set either, the mode Fixed uses the default batch size."""
+    """The number of micro-steps per optimizer step. With this field, the batch size is steps x microBatchSize x
+    ranks. Without it, the mode Fixed uses the default batch size, ByStep uses 8, and Dynamic uses 1."""
     mode: AccumulationMode = AccumulationMode.FIXED
     """`Fixed` always uses accumulation.steps micro-steps. `ByStep` multiplies that number according to `stages`.
     `Dynamic` doubles it, up to 4 times the base, when GPU utilization is below 60% for 3 consecutive steps and 20% of

@@ -23,7 +23,7 @@ _UNSET = object()
 
 def build_compatibility_key(training: "Training") -> str:
     """Return the compatibility key of a job. It does not depend on the world size."""
-    key = {
+    key: dict[str, Any] = {
         "version": KEY_VERSION,
         "model": _encode_model(training.model),
         "sequence_length": training.sequence_length,  # The checkpoint has the value of a default or of Auto.
@@ -32,7 +32,9 @@ def build_compatibility_key(training: "Training") -> str:
     if "overlong_records" in training.data.model_dump(exclude_defaults=True):  # It changes the samples, not the digest.
         key["overlong_records"] = training.data.overlong_records.value
     if (lora := training.lora) is not None:
-        key["lora"] = {"r": lora.rank, "lora_alpha": lora.get_alpha(), "target_modules": lora.target_modules}
+        key["lora"] = {"r": lora.get_rank(), "lora_alpha": lora.get_alpha(), "target_modules": lora.target_modules}
+        if lora.quantize:
+            key["lora"]["quantize"] = True
     if training.freeze is not None:
         key["freeze"] = training.freeze
     return json.dumps(key, sort_keys=True, separators=(",", ":"))

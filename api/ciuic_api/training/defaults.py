@@ -19,12 +19,14 @@ class Kind(enum.StrEnum):
 
 
 BATCH_SIZE = "batchSize"
-"""The samples per step on all ranks together, if neither microBatchSize nor accumulation.steps is given."""
+"""The samples per step on all ranks together, unless accumulation.steps or a batch key of DeepSpeed is given."""
 MIN_BATCH_SIZE = 4
 MIN_EPOCH_STEPS = 50
 SAMPLES_PER_RANK = 8
 """About this many typical records fill one pass of a GPU."""
 SPIKE_SIGMA = 6.0
+EVALUATIONS_PER_RUN = 10
+"""This applies if the table has no interval."""
 
 # fmt: off
 _TABLE: dict[str, tuple[Any, ...]] = {
@@ -43,6 +45,7 @@ _TABLE: dict[str, tuple[Any, ...]] = {
     "adam.beta2":               (0.95,        0.95,        0.999,    0.999),
     "adam.epsilon":             (1e-8,        1e-8,        1e-8,     1e-8),
     "gradientClipping":         (1.0,         1.0,         1.0,      1.0),
+    "eval.everySteps":          (20,          20,          None,     None),
     "guards.spikeSigma":        (SPIKE_SIGMA, SPIKE_SIGMA, 0.0,      0.0),
 }
 # fmt: on

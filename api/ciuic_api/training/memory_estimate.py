@@ -3,11 +3,9 @@
 The estimate models ZeRO-3. It excludes the internal buffers of collective and vendor libraries.
 """
 
-import enum
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from ciuic.protocol.units import format_bytes
 
@@ -21,9 +19,7 @@ from .snapshot_layout import (
     describe_snapshot_shortage,
     estimate_shard_bytes,
 )
-
-if TYPE_CHECKING:
-    from .spec import Training
+from .spec import MIN_AUTO_SEQUENCE_LENGTH, ActivationCheckpointing, Training
 
 BUCKET_ELEMENTS = 200_000_000
 """The default number of elements in ZeRO's gradient reduction and parameter prefetch buckets."""
@@ -37,15 +33,17 @@ LOADING_BYTES = 12
 """The host memory per element of the weight partition that is being loaded. FP8 values are scaled in three fp32
 tensors."""
 GRADIENT_BYTES = 4
-MAX_LOGITS_PER_CHUNK = 2**28
-"""A micro-batch with more logits than this computes its loss in chunks. A chunk takes 3.5 GiB at its peak in bf16."""
+QUANTIZED_BYTES = 0.516
+"""A weight in NF4 has 4 bits, and shares a quantized scale with 63 others."""
+MAX_LOGITS_PER_CHUNK = 2**26
+"""A micro-batch with more logits than this computes its loss in chunks. A chunk takes 0.9 GiB at its peak in bf16."""
+OWN_DEVICE_BYTES = 2**30
+"""The driver and the libraries of one rank take less device memory than this before the model is built."""
 USABLE_DEVICE_FRACTION = 0.9
 """An estimate fits if it needs at most this share of the free device memory. The rest is for library buffers and
 fragmentation."""
 USABLE_CPU_FRACTION = 0.8
 """The same for training on a CPU, where the rest must also hold the process itself."""
-MIN_AUTO_SEQUENCE_LENGTH = 512
-"""The shortest sequence length that is suggested, or selected by `Auto`, to save memory."""
 HOST = {"device": "cpu"}
 DISK = {"device": "nvme", "nvme_path": "/cache"}
 OFFLOADS: tuple[dict[str, dict[str, str]], ...] = (
@@ -58,20 +56,13 @@ OFFLOADS: tuple[dict[str, dict[str, str]], ...] = (
 GIB = 2**30
 
 
-class ActivationCheckpointing(enum.StrEnum):
-    # YAML would read `on` and `off` as booleans.
-    ALWAYS = "Always"
-    DISABLED = "Disabled"
-    AUTO = "Auto"
-
-
 @dataclass(frozen=True, kw_only=True)
 class Estimate:
     """The estimated peak memory of one rank, in bytes."""
 
     weights: int
-    """The bytes for this rank's weight partition, plus a full copy that stays gathered or the second partition of
-    hpZ."""
+    """The bytes for this rank's weight partition and all quantized weights, plus a full copy that stays gathered or the
+    second partition of hpZ."""
     gradients: int
     """The bytes for this rank's gradient partition, plus a full copy if stage 1 accumulates gradients."""
     optimizer: int
@@ -79,7 +70,7 @@ class Estimate:
     """The bytes for the two buffers in which gradients are collected and reduced."""
     gathered: int
     """The bytes for the unreduced gradients of the largest layer or the embedding, plus its gathered weights in stage
-    3."""
+    3, plus one dequantized matrix."""
     activations: int
     """The bytes for the saved inputs of all layers, plus the activations of one layer or of the loss. Without
     activation checkpointing, this includes everything that the layers keep for the backward pass."""
@@ -125,7 +116,7 @@ class MemoryBudget:
     snapshots: SnapshotSpace | None = None
     """The other limits on snapshots, or None if the job takes none."""
 
-    def estimate(self, training: "Training", world_size: int) -> Estimate:
+    def estimate(self, training: Training, world_size: int) -> Estimate:
         """Estimate the peak memory of one rank on this kind of device."""
         return estimate_memory(training, world_size, cpu=self.cpu, dense_mask=self.dense_mask)
 
@@ -170,7 +161,7 @@ class MemoryBudget:
         return " and ".join(exceeded)
 
 
-def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_mask: bool = False) -> Estimate:
+def estimate_memory(training: Training, world_size: int, *, cpu: bool, dense_mask: bool = False) -> Estimate:
     """Estimate the peak memory of one rank. The DeepSpeed overrides must already be applied to `training`.
 
     Set `dense_mask` for an accelerator without variable-length attention.
@@ -182,12 +173,14 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
     element_bytes = 4 if is_fp32 else 2
 
     # The rank's part of the training state.
-    weights = math.ceil(model.parameters / world_size) * element_bytes
+    quantized = model.linear_parameters if training.is_quantized else 0
+    partitioned = model.parameters - quantized
+    weights = math.ceil(partitioned / world_size) * element_bytes + int(quantized * QUANTIZED_BYTES)
     if zero.zero_hpz_partition_size > 1:
-        weights += model.parameters // zero.zero_hpz_partition_size * element_bytes
+        weights += partitioned // zero.zero_hpz_partition_size * element_bytes
     trainable = training.count_trainable_parameters(model.parameters)
     if keeps_weights_gathered(training):  # A single rank uses its frozen weights in place.
-        weights += (model.parameters if world_size > 1 else trainable) * element_bytes
+        weights += (partitioned if world_size > 1 else trainable) * element_bytes
     trained_share = math.ceil(trainable / world_size)
     gradients = trained_share * GRADIENT_BYTES
     optimizer = trained_share * STATE_BYTES
@@ -220,6 +213,7 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
     is_remote = world_size > 1 or zero.offload_param.device is not OffloadDevice.NONE
     if is_remote and not keeps_weights_gathered(training):
         gathered += peak_parameters * element_bytes
+    gathered += quantized // model.layers // 3 * element_bytes  # The largest matrix of a layer is dequantized.
 
     host_overhead = PROCESS_BYTES
     if training.model.pretrained is not None:
@@ -238,7 +232,7 @@ def estimate_memory(training: "Training", world_size: int, *, cpu: bool, dense_m
     )
 
 
-def estimate_file_bytes(training: "Training", world_size: int) -> int:
+def estimate_file_bytes(training: Training, world_size: int) -> int:
     """Estimate the disk space per rank for offloaded state and for 16-bit weights from a hub."""
     size_bytes = estimate_memory(training, world_size, cpu=False).on_disk
     if training.model.pretrained is not None and not training.model.pretrained.startswith(("/", "s3://")):
@@ -246,7 +240,7 @@ def estimate_file_bytes(training: "Training", world_size: int) -> int:
     return size_bytes
 
 
-def _estimate_pass(training: "Training", element_bytes: int, *, has_mask: bool, cpu: bool) -> tuple[int, int]:
+def _estimate_pass(training: Training, element_bytes: int, *, has_mask: bool, cpu: bool) -> tuple[int, int]:
     """Return the number of parameters that are in use at the peak of a pass, and `Estimate.activations`.
 
     The backward pass peaks in the largest layer or in the loss.
@@ -271,7 +265,7 @@ def _estimate_pass(training: "Training", element_bytes: int, *, has_mask: bool, 
     return peak_parameters, layer_inputs + peak + mask + kept
 
 
-def _estimate_kept_bytes(training: "Training", element_bytes: int, layer_bytes: int, *, cpu: bool) -> int:
+def _estimate_kept_bytes(training: Training, element_bytes: int, layer_bytes: int, *, cpu: bool) -> int:
     """Return the memory that activation checkpointing would save, or 0 if it is on or `Auto` is not resolved yet."""
     if training.activation_checkpointing is not ActivationCheckpointing.DISABLED:
         return 0
@@ -284,7 +278,7 @@ def _estimate_kept_bytes(training: "Training", element_bytes: int, layer_bytes: 
     return model.layers * layer_bytes
 
 
-def count_micro_batch_tokens(training: "Training") -> int:
+def count_micro_batch_tokens(training: Training) -> int:
     """Return the number of tokens in the largest micro-batch of any rank."""
     ranks = training.get_rank_weights() or (1,)
     return max(split_samples(training.get_micro_batch_size() * len(ranks), ranks)) * training.get_sequence_length()
@@ -295,7 +289,7 @@ def estimate_logits_bytes(logits: int, element_bytes: int) -> int:
     return logits * (element_bytes + 3 * 4)
 
 
-def estimate_mask_bytes(training: "Training", element_bytes: int) -> int:
+def estimate_mask_bytes(training: Training, element_bytes: int) -> int:
     """Return the size of a micro-batch's dense document mask, which exists as booleans and as floats."""
     return count_micro_batch_tokens(training) * training.get_sequence_length() * (1 + element_bytes)
 
@@ -320,7 +314,7 @@ def split_samples(total: int, weights: Sequence[int]) -> tuple[int, ...]:
     return tuple(counts)
 
 
-def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudget, longest: int) -> "Training":
+def resolve_auto_sizes(training: Training, world_size: int, budget: MemoryBudget, longest: int) -> Training:
     """Replace `Auto` sequence length and micro-batch size with the largest values that fit in memory.
 
     Then resolve `Auto` activation checkpointing. It comes last, so that it cannot change the sizes and thus the
@@ -351,7 +345,7 @@ def resolve_auto_sizes(training: "Training", world_size: int, budget: MemoryBudg
     return training
 
 
-def _with_checkpointing(training: "Training", choice: ActivationCheckpointing) -> "Training":
+def _with_checkpointing(training: Training, choice: ActivationCheckpointing) -> Training:
     return training.model_copy(update={"activation_checkpointing": choice})
 
 
@@ -364,46 +358,83 @@ def _candidate_lengths(max_length: int) -> Iterator[int]:
         yield length
 
 
-def _select_first_fit(candidates: Sequence["Training"], world_size: int, budget: MemoryBudget) -> "Training":
+def _select_first_fit(candidates: Sequence[Training], world_size: int, budget: MemoryBudget) -> Training:
     """Return the first configuration that fits in memory, or the last (smallest) one if none fits."""
     return next((candidate for candidate in candidates if _fits(candidate, world_size, budget)), candidates[-1])
 
 
-def _suggest_remedies(training: "Training", world_size: int, budget: MemoryBudget) -> str:
-    """Describe alternative configuration changes, each of which would make the estimate fit in memory."""
-
-    def sized(samples: int, length: int) -> "Training":
-        return training.model_copy(update={"micro_batch_size": samples, "sequence_length": length})
-
+def _suggest_remedies(training: Training, world_size: int, budget: MemoryBudget) -> str:
+    """Describe alternative changes, each of which would make the estimate fit in memory. The simplest comes first."""
     suggestions = []
+    others_bytes = budget.device_in_use - OWN_DEVICE_BYTES
+    if others_bytes > 0 and _fits(training, world_size, replace(budget, device_in_use=OWN_DEVICE_BYTES // 2)):
+        suggestions.append(
+            f"a free GPU (other programs hold about {format_bytes(others_bytes)} of this one; stop them, or choose"
+            " another with CUDA_VISIBLE_DEVICES)"
+        )
+    if adapters := _suggest_adapters(training, world_size, budget):
+        suggestions.append(adapters)
     is_off = training.activation_checkpointing is ActivationCheckpointing.DISABLED
     if is_off and _fits(_with_checkpointing(training, ActivationCheckpointing.ALWAYS), world_size, budget):
         suggestions.append("activationCheckpointing: Auto")
-    samples = training.get_micro_batch_size()
-    length = training.get_sequence_length()
-    while samples > 1 and not _fits(sized(samples, length), world_size, budget):
-        samples //= 2
-    while length > MIN_AUTO_SEQUENCE_LENGTH and not _fits(sized(samples, length), world_size, budget):
-        length //= 2
-    if _fits(sized(samples, length), world_size, budget):
-        shorter = f" and a sequenceLength of {length}" if length < training.get_sequence_length() else ""
-        suggestions.append(f"a microBatchSize of {samples}{shorter}")
+    if sizes := _suggest_sizes(training, world_size, budget):
+        suggestions.append(sizes)
     choices = OFFLOADS[:1] if budget.cpu else OFFLOADS  # CPU training has no separate memory to offload to.
     for offloads in choices:
-        if _fits(_with_stage_3(training, offloads), world_size, budget):
+        is_supported = not (training.is_quantized and "offload_param" in offloads)
+        if is_supported and _fits(_with_stage_3(training, offloads), world_size, budget):
             suggestions.append(f"{_format_zero_settings(training, offloads)} in training.deepspeed.zero_optimization")
             break
     ranks = world_size
     while ranks < 4096 * 64 and not _fits(training, ranks, budget):
         ranks *= 2
     if _fits(training, ranks, budget):
-        suggestions.append(f"{ranks} ranks instead of {world_size}")
+        suggestions.append(f"{ranks} {'ranks' if budget.cpu else 'GPUs'} instead of {world_size}")
     if not suggestions:
-        return "choose a smaller model, training.lora, or more ranks with more memory"
+        return "choose a smaller model, or hardware with more memory"
     return f"it should fit with {' or '.join(suggestions)}"
 
 
-def find_model_size_error(training: "Training", world_size: int) -> str | None:
+def _suggest_adapters(training: Training, world_size: int, budget: MemoryBudget) -> str | None:
+    """Name LoRA or QLoRA if the job does not use it yet, and would then fit at some size."""
+    if training.model.pretrained is None or training.is_quantized:
+        return None
+    if training.lora is None and _fits(training.with_lora(quantize=False), world_size, budget):
+        return "LoRA (training.lora: {rank: 16})"
+    if training.expert_parallel > 1 or training.precision is Precision.FP8:
+        return None
+    quantized = _with_stage_3(training.with_lora(quantize=True), {})
+    option = "QLoRA (--qlora, or training.lora.quantize: true)"
+    if _fits(quantized, world_size, budget):
+        return option
+    sizes = _suggest_sizes(quantized, world_size, budget)
+    return sizes and f"{option} and {sizes}"
+
+
+def _suggest_sizes(training: Training, world_size: int, budget: MemoryBudget) -> str | None:
+    """Name the smaller micro-batch and length with which a job would fit, if there are any."""
+
+    def fits(samples: int, length: int) -> bool:
+        sized = training.model_copy(update={"micro_batch_size": samples, "sequence_length": length})
+        return _fits(sized, world_size, budget)
+
+    samples = training.get_micro_batch_size()
+    length = training.get_sequence_length()
+    while samples > 1 and not fits(samples, length):
+        samples //= 2
+    while length > MIN_AUTO_SEQUENCE_LENGTH and not fits(samples, length):
+        length //= 2
+    if not fits(samples, length):
+        return None
+    changes = []
+    if samples < training.get_micro_batch_size():
+        changes.append(f"a microBatchSize of {samples}")
+    if length < training.get_sequence_length():
+        changes.append(f"a sequenceLength of {length}")
+    return " and ".join(changes)
+
+
+def find_model_size_error(training: Training, world_size: int) -> str | None:
     """Return an error message if an MoE model is too large to train without expert parallelism, otherwise None."""
     if training.expert_parallel != 1 or not training.model.get_preset():
         return None
@@ -420,7 +451,7 @@ def find_model_size_error(training: "Training", world_size: int) -> str | None:
     )
 
 
-def find_memory_error(training: "Training", world_size: int, budget: MemoryBudget) -> str | None:
+def find_memory_error(training: Training, world_size: int, budget: MemoryBudget) -> str | None:
     """Return an error with remedies if the weights and the optimizer's state, whose sizes are exact, cannot fit."""
     if message := find_model_size_error(training, world_size):
         return message
@@ -431,7 +462,7 @@ def find_memory_error(training: "Training", world_size: int, budget: MemoryBudge
     return f"training needs about {needed}, but each rank has only {exceeded}; {remedies}"
 
 
-def find_memory_warning(training: "Training", world_size: int, budget: MemoryBudget) -> str | None:
+def find_memory_warning(training: Training, world_size: int, budget: MemoryBudget) -> str | None:
     """Return a warning with remedies if the estimate does not fit in the free memory, less the margin."""
     needed = budget.estimate(training, world_size)
     if not (exceeded := budget.subtract_margin().describe_exceeded_limits(needed.device, needed.on_host)):
@@ -442,7 +473,7 @@ def find_memory_warning(training: "Training", world_size: int, budget: MemoryBud
     )
 
 
-def _regroup_batches(training: "Training", micro_steps: int) -> "Training":
+def _regroup_batches(training: Training, micro_steps: int) -> Training:
     """Regroup the samples of each step and evaluation batch into `micro_steps` micro-batches, keeping the totals
     unchanged."""
     evaluation = training.eval.model_copy(update={"batches": training.eval.batches * micro_steps})
@@ -451,12 +482,12 @@ def _regroup_batches(training: "Training", micro_steps: int) -> "Training":
     return training.model_copy(update={**changed, "eval": evaluation})
 
 
-def _fits(training: "Training", world_size: int, budget: MemoryBudget) -> bool:
+def _fits(training: Training, world_size: int, budget: MemoryBudget) -> bool:
     needed = budget.estimate(training, world_size)
     return not budget.subtract_margin().describe_exceeded_limits(needed.device, needed.on_host)
 
 
-def keeps_weights_gathered(training: "Training") -> bool:
+def keeps_weights_gathered(training: Training) -> bool:
     """Return whether each rank holds all weights from one update to the next, instead of gathering each layer."""
     zero = training.zero()
     if zero.stage < 3:
@@ -468,7 +499,7 @@ def keeps_weights_gathered(training: "Training") -> bool:
     return training.activation_checkpointing is ActivationCheckpointing.DISABLED
 
 
-def _with_stage_3(training: "Training", offloads: dict[str, dict[str, str]]) -> "Training":
+def _with_stage_3(training: Training, offloads: dict[str, dict[str, str]]) -> Training:
     """Return a copy of the training settings that uses ZeRO stage 3 with exactly the given offloads."""
     config = training.deepspeed.model_dump(exclude_none=True) if training.deepspeed else {}
     zero = {key: value for key, value in config.get("zero_optimization", {}).items() if "offload" not in key}
@@ -476,7 +507,7 @@ def _with_stage_3(training: "Training", offloads: dict[str, dict[str, str]]) -> 
     return training.model_copy(update={"deepspeed": DeepSpeed.model_validate(deepspeed)})
 
 
-def _format_zero_settings(training: "Training", offloads: dict[str, dict[str, str]]) -> str:
+def _format_zero_settings(training: Training, offloads: dict[str, dict[str, str]]) -> str:
     """Format the ZeRO settings that the user must change to get stage 3 with the given offloads."""
     stage = [] if training.zero().stage == 3 else ["stage: 3"]
     if not offloads:

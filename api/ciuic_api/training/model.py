@@ -85,8 +85,9 @@ class Architecture:
         has_mixture = self.num_hidden_layers > self.first_k_dense_replace
         has_dense = self.first_k_dense_replace > 0
         dense_parameters, mixture_parameters = self._layer_parameters()
+        mixture_layers = self.num_hidden_layers - self.first_k_dense_replace
+        experts = self.n_routed_experts * 3 * self.hidden_size * self.moe_intermediate_size
         if expert_parallel > 1:
-            experts = self.n_routed_experts * 3 * self.hidden_size * self.moe_intermediate_size
             mixture_parameters -= experts - experts // expert_parallel
             mixture += 2 * self.num_experts_per_tok * self.hidden_size  # Buffers for all-to-all token dispatch.
         return ModelDimensions(
@@ -102,6 +103,7 @@ class Architecture:
                 2 * self.moe_intermediate_size * self.n_routed_experts // expert_parallel * has_mixture,
             ),
             layer_activations=attention + max(3 * self.intermediate_size * has_dense, mixture * has_mixture),
+            linear_parameters=self.parameters() - 2 * self.vocab_size * self.hidden_size - mixture_layers * experts,
         )
 
     def _layer_parameters(self) -> tuple[int, int]:
@@ -252,6 +254,8 @@ class ModelDimensions(NamedTuple):
     """An upper bound for the elements in one weight tensor: the embedding, or the stacked routed experts of a layer."""
     layer_activations: int
     """The approximate number of activation values per token that one layer saves for the backward pass."""
+    linear_parameters: int
+    """The approximate number of parameters in the decoder's linear layers, without routed experts."""
 
 
 MAX_PARAMETERS = 10**13
@@ -393,7 +397,7 @@ class Model(Schema):
         ),
     ] = None
     """The model to start from: a Hugging Face model ID, `modelscope://owner/name`, a directory that is mounted with
-    podTemplate, or `s3://bucket/prefix`.
+    podTemplate, or `s3://bucket/prefix`. With `lora`, it may also be an adapter in the format of peft.
     The architecture comes from its config.json; fields in `config`, such as rope_theta, override it. The weights must
     be safetensors files in BF16, FP16, FP32, or block-scaled FP8 or FP4. Downloads use HF_ENDPOINT and HF_TOKEN from
     the container's environment. S3 is read with the endpoint, region and credentials of `checkpoint`."""
@@ -488,8 +492,10 @@ class Model(Schema):
         embeddings = config.vocab_size * config.hidden_size  # Counted once, because the output head may be tied.
         parameters = self._parameters or config.count_parameters() or embeddings
         layer_parameters = max(0, parameters - embeddings) // config.num_hidden_layers
-        if expert_parallel > 1 and (experts := config.count_expert_parameters()):
-            expert_layers = config.num_hidden_layers - config.get_size("first_k_dense_replace")
+        experts = config.count_expert_parameters()
+        expert_layers = config.num_hidden_layers - config.get_size("first_k_dense_replace")
+        head = 0 if (config.model_extra or {}).get("tie_word_embeddings") else embeddings
+        if expert_parallel > 1 and experts:
             others = max(0, layer_parameters - experts * expert_layers // config.num_hidden_layers)
             layer_parameters = others + experts // expert_parallel
         return ModelDimensions(
@@ -500,4 +506,5 @@ class Model(Schema):
             layer_parameters=layer_parameters,
             largest_weight=max(embeddings, layer_parameters),
             layer_activations=_DENSE_ACTIVATION_FACTOR * config.hidden_size,
+            linear_parameters=max(0, parameters - embeddings - head - expert_layers * experts),
         )

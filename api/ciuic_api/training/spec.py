@@ -1,6 +1,7 @@
 """Models for `spec.training`, the configuration of the built-in trainer."""
 
 import enum
+import math
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field
@@ -9,12 +10,13 @@ from ciuic_api.schema import Quantity, Schema, bounded, cel, checked, directory_
 
 from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, AccumulationMode
 from .deepspeed_config import DeepSpeed, ParsedConfig, Precision, Settings, ZeroOptimization
-from .deepspeed_overrides import resolve_fields
-from .defaults import DEFAULTS, Defaults, Kind
+from .deepspeed_overrides import Fields, resolve_fields
+from .defaults import DEFAULTS, EVALUATIONS_PER_RUN, Defaults, Kind
 from .learning_rate import LearningRate, compute_learning_rate
-from .memory_estimate import MIN_AUTO_SEQUENCE_LENGTH, ActivationCheckpointing
 from .model import AUX_LOSS_COEFFICIENTS, HUB_ID_PATTERN, MODELSCOPE_SCHEME, Model, Preset
 
+MIN_AUTO_SEQUENCE_LENGTH = 512
+"""The shortest sequence length that is suggested, or selected by `Auto`, to save memory."""
 Pattern = Annotated[str, Field(min_length=1, max_length=200)]
 Patterns = Annotated[tuple[Pattern, ...], Field(max_length=32)]
 
@@ -235,7 +237,7 @@ class Evaluation(Schema):
 
     model_config = with_rules(
         cel(
-            "!has(self.everyEpochs) || self.everySteps == 20",
+            "!has(self.everyEpochs) || !has(self.everySteps)",
             "training.eval.everySteps has no effect when everyEpochs is set; remove one of them",
         ),
         cel(
@@ -243,7 +245,7 @@ class Evaluation(Schema):
             "training.eval.batches has no effect when full is true; remove one of them",
         ),
         cel(
-            "self.everySteps > 0 || !(has(self.path) || has(self.full) || has(self.saveBest))",
+            "!has(self.everySteps) || self.everySteps > 0 || !(has(self.path) || has(self.full) || has(self.saveBest))",
             "training.eval.everySteps 0 turns evaluation off, so its other fields have no effect; remove them",
         ),
         cel(
@@ -264,11 +266,16 @@ class Evaluation(Schema):
     save_best: bool | None = None
     """If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best one is kept. It is skipped
     if an earlier upload is still running. Defaults to false, unless the best checkpoint is exported."""
-    every_steps: Annotated[int, bounded(0, 10**9)] = 20
-    """The number of optimizer steps between evaluations. 0 disables evaluation."""
+    every_steps: Annotated[int | None, bounded(0, 10**9)] = None
+    """The number of optimizer steps between evaluations. 0 disables evaluation. By default, a pretrained model is
+    evaluated about ten times, and any other every 20 steps."""
     batches: Annotated[int, bounded(1, 10**6)] = 4
     """The number of batches per evaluation. A batch has microBatchSize samples per rank, or accumulation.steps samples
     if microBatchSize is `Auto`. For conversations and prompts, it has as many records as an optimizer step."""
+
+    @property
+    def is_enabled(self) -> bool:
+        return self.every_steps != 0
 
 
 class Adam(Schema):
@@ -332,14 +339,15 @@ class Export(Schema):
     the endpoint, region and credentials of `checkpoint`. It must be empty or hold an earlier export of this job, which
     is replaced."""
     format: ExportFormat | None = None
-    """`Merged`, the default, is a complete model, with the adapters of `lora` added to its weights. `Adapter` is only
-    the adapters, in the format of the peft library. `Disabled` turns the export off."""
+    """`Adapter` is only the adapters of `lora`, in the format of the peft library. It is the default with `lora`,
+    unless the job also changes `model.config` or the router biases. `Merged` is a complete model, with any adapters
+    added to its unquantized weights. `Disabled` turns the export off."""
     checkpoint: ExportCheckpoint | None = None
     """The weights to export. `Last`, the default, is the last step. `Best` is the checkpoint with the lowest evaluation
     loss. With `Best`, training waits for a running upload instead of skipping a better checkpoint."""
     dtype: ExportDtype | None = None
-    """The data type of the exported weights. Defaults to that of the pretrained model, or to bf16. `fp8` keeps the
-    block format of a pretrained FP8 model, such as DeepSeek-R1."""
+    """The data type of the exported weights. Defaults to that of the pretrained model or to bf16, and to fp32 for
+    adapters. `fp8` writes a complete model in the block format of a pretrained FP8 model, such as DeepSeek-R1."""
 
     @property
     def location(self) -> str:
@@ -385,12 +393,16 @@ class LinearPrecision(Schema):
     """The linear layers that stay in bf16 when the precision is fp8. Small layers always stay in bf16."""
 
 
+DEFAULT_LORA_RANK = 16
+
+
 class Lora(Schema):
     """Freezes the pretrained model and trains low-rank adapters (LoRA) on its linear layers. Checkpoints contain only
-    the adapters, so `model.pretrained` must stay available."""
+    the adapters, so `model.pretrained` must stay available. If that is an adapter, training continues it with its own
+    rank, alpha and layers."""
 
-    rank: Annotated[int, bounded(1, 1024)] = 16
-    """The inner dimension of each adapter."""
+    rank: Annotated[int | None, bounded(1, 1024)] = None
+    """The inner dimension of each adapter. Defaults to 16."""
     alpha: Annotated[int | None, bounded(1, 65536)] = None
     """The output of each adapter is multiplied by alpha / rank. Defaults to twice the rank."""
     dropout: Annotated[float, bounded(0, 0.9)] = 0.0
@@ -398,9 +410,23 @@ class Lora(Schema):
     target_modules: Annotated[Patterns | None, Field(min_length=1)] = None
     """The linear layers that get an adapter, such as `q_proj` or `self_attn`, in the same format as `training.freeze`.
     Defaults to all linear layers of the decoder layers. Routers and routed experts never get one."""
+    quantize: bool = False
+    """If true, the frozen linear layers of the decoder layers are held in 4 bits (QLoRA), in the NF4 format of
+    bitsandbytes. They then take a quarter of the memory, and each rank holds all of them. Routed experts are not
+    quantized."""
+
+    def get_rank(self) -> int:
+        return self.rank or DEFAULT_LORA_RANK
 
     def get_alpha(self) -> int:
-        return self.alpha or 2 * self.rank
+        return self.alpha or 2 * self.get_rank()
+
+
+class ActivationCheckpointing(enum.StrEnum):
+    # YAML would read `on` and `off` as booleans.
+    ALWAYS = "Always"
+    DISABLED = "Disabled"
+    AUTO = "Auto"
 
 
 class RankWeightsMode(enum.StrEnum):
@@ -452,6 +478,7 @@ _HAS_REAL_MODEL = (
 )
 _HAS_AUTO_BATCH = "(has(self.microBatchSize) && self.microBatchSize == 'Auto')"
 _EXPORTS_ADAPTER = "(has(self.export) && has(self.export.format) && self.export.format == 'Adapter')"
+_IS_QUANTIZED = "(has(self.lora) && self.lora.quantize)"
 _EMPTY_DEEPSPEED_CONFIG = ParsedConfig(Settings())
 
 
@@ -481,8 +508,16 @@ class Training(Schema):
             " model.biasUpdateRate",
         ),
         cel(
-            "has(self.lora) || !has(self.export) || !has(self.export.format) || self.export.format == 'Disabled'",
-            "training.export.format has no effect without training.lora; remove it",
+            f"has(self.lora) || !{_EXPORTS_ADAPTER}",
+            "training.export.format Adapter needs training.lora; add that, or remove the format",
+        ),
+        cel(
+            f"!{_IS_QUANTIZED} || self.precision != 'fp8'",
+            "training.lora.quantize cannot be combined with precision fp8; remove one of them",
+        ),
+        cel(
+            f"!{_IS_QUANTIZED} || self.expertParallel == 1",
+            "training.lora.quantize cannot be combined with expertParallel; remove one of them",
         ),
         cel(
             "has(self.steps) || self.accumulation.mode != 'Dynamic'",
@@ -500,8 +535,8 @@ class Training(Schema):
             " set microBatchSize to a number, or remove accumulation.mode",
         ),
         cel(
-            f"!{_HAS_AUTO_BATCH} || (has(self.accumulation.steps) && self.accumulation.steps > 1)"
-            " || has(self.deepspeed)",
+            f"!{_HAS_AUTO_BATCH} || has(self.deepspeed)"
+            f" || (has(self.accumulation.steps) ? self.accumulation.steps > 1 : {_HAS_REAL_MODEL})",
             "training.microBatchSize Auto requires accumulation.steps above 1; set it to the number of samples per rank"
             " and optimizer step, for example 16",
         ),
@@ -564,9 +599,10 @@ class Training(Schema):
         BeforeValidator(_number_or_auto),
         _bounded_or_auto("training.microBatchSize", 1, 65536, "smaller values use less memory"),
     ] = None
-    """The number of samples per rank in one micro-step (forward and backward pass). With `Auto`, each rank processes
-    accumulation.steps samples per optimizer step, in the largest micro-batches that fit in memory. For conversations
-    and prompts, a sample is one record, as in TRL and LLaMA-Factory."""
+    """The number of samples per rank in one micro-step (forward and backward pass). Without accumulation.steps, it
+    changes only the memory and the speed, and a step keeps the default batch size. `Auto` selects the largest size that
+    fits in memory, and accumulation.steps then counts each rank's samples per optimizer step. For conversations and
+    prompts, a sample is one record, as in TRL and LLaMA-Factory."""
     activation_checkpointing: ActivationCheckpointing | None = None
     """Whether each layer is computed again in the backward pass, which saves memory and adds about a third to the
     computation. With `Disabled`, a rank keeps the activations and gathered weights of all layers. `Auto` selects
@@ -638,10 +674,17 @@ class Training(Schema):
         defaults = DEFAULTS[self.kind]
         return defaults | {"sequenceLength": min(defaults["sequenceLength"], self.model.max_sequence_length())}
 
+    def copy_fields(self) -> Fields:
+        # These two are not copied, because they hold the counted parameters and the parsed configuration.
+        kept = {"model": self.model, "deepspeed": self.deepspeed}
+        return Fields(self.model_dump(by_alias=True, exclude=set(kept)) | kept)
+
     def resolve(self, world_size: int, defaults: Defaults | None = None) -> Self:
         """Return the settings with each missing value taken from the DeepSpeed configuration, or else the defaults."""
-        fields, batch_size = resolve_fields(self, world_size, defaults or self.get_defaults())
-        resolved = self.model_validate(fields)
+        fields = self.copy_fields()
+        settings = self.deepspeed_config().settings
+        batch_size = resolve_fields(fields, settings, world_size, defaults or self.get_defaults())
+        resolved = self.model_validate(fields.values)
         resolved._batch_size = batch_size or self._batch_size
         return resolved
 
@@ -656,10 +699,22 @@ class Training(Schema):
         return bool(self.epochs or self.get_defaults()["epochs"])
 
     def get_export(self) -> Export | None:
-        """Return the export that follows the last step, if there is one."""
-        if self.export is None:
-            return Export() if self.model.pretrained else None
-        return None if self.export.format is ExportFormat.DISABLED else self.export
+        """Return the export that follows the last step with its format, if there is one.
+
+        `model` must be as the user wrote it.
+        """
+        if self.export is None and self.model.pretrained is None:
+            return None
+        export = self.export or Export()
+        if export.format is None:
+            changes_base = self.model.config is not None or bool(self.model.bias_update_rate)
+            is_adapter = self.lora is not None and not changes_base and export.dtype is not ExportDtype.FP8
+            return export.model_copy(update={"format": ExportFormat.ADAPTER if is_adapter else ExportFormat.MERGED})
+        return None if export.format is ExportFormat.DISABLED else export
+
+    @property
+    def is_quantized(self) -> bool:
+        return self.lora is not None and self.lora.quantize
 
     def get_steps(self) -> int:
         """Return the total number of optimizer steps.
@@ -671,8 +726,23 @@ class Training(Schema):
         return self.steps
 
     def with_steps(self, steps: int) -> Self:
-        """Return the settings for a run of `steps` steps, with the warmup in steps."""
-        return self.model_copy(update={"steps": steps, "learning_rate": self.learning_rate.resolve_warmup(steps)})
+        """Return the settings for a run of `steps` steps, with the warmup and the evaluation interval in steps."""
+        evaluation = self.eval
+        if evaluation.every_steps is None and evaluation.every_epochs is None:
+            evaluation = evaluation.model_copy(update={"every_steps": math.ceil(steps / EVALUATIONS_PER_RUN)})
+        rate = self.learning_rate.resolve_warmup(steps)
+        return self.model_copy(update={"steps": steps, "learning_rate": rate, "eval": evaluation})
+
+    def without_evaluation(self) -> Self:
+        return self.model_copy(update={"eval": self.eval.model_copy(update={"every_steps": 0})})
+
+    def with_lora(self, *, quantize: bool) -> Self:
+        """Return the settings with adapters, for an estimate."""
+        model = self.model
+        if self.lora is None:
+            model = model.with_counts(model.dimensions().parameters)  # The count of trained parameters is outdated.
+        lora = (self.lora or Lora()).model_copy(update={"quantize": quantize})
+        return self.model_copy(update={"lora": lora, "model": model})
 
     def exports_best(self) -> bool:
         return self.export is not None and self.export.checkpoint is ExportCheckpoint.BEST
@@ -685,7 +755,7 @@ class Training(Schema):
 
     def find_checkpoint_error(self, *, uploads: bool) -> str | None:
         """Return an error if a setting needs evaluations, or checkpoints in the store, that the job does not have."""
-        if self.exports_best() and not (self.eval.every_steps and self.saves_best()):
+        if self.exports_best() and not (self.eval.is_enabled and self.saves_best()):
             return (
                 "training.export.checkpoint is Best, but the job saves no evaluated checkpoints;"
                 " provide held-out data or eval.path, and do not set eval.everySteps to 0 or eval.saveBest to false"
@@ -720,12 +790,12 @@ class Training(Schema):
         if self.lora is None:
             return parameters
         if self.model.preset is not None:
-            return self.lora.rank * self.model.architecture().sum_adapted_features()
+            return self.lora.get_rank() * self.model.architecture().sum_adapted_features()
         if self.model.config is not None and self.model.config.count_parameters():
-            return self.lora.rank * self.model.config.sum_adapted_features()
+            return self.lora.get_rank() * self.model.config.sum_adapted_features()
         # Adapters have less than 3 * rank / hidden size of a model's parameters, and the hidden size of published
         # models is about the cube root of their parameters, or more.
-        return round(3 * self.lora.rank * float(max(0, parameters) ** (2 / 3)))
+        return round(3 * self.lora.get_rank() * float(max(0, parameters) ** (2 / 3)))
 
     def get_rank_weights(self) -> tuple[int, ...] | None:
         """Return the fixed weight of each rank, or None if the ranks are equal or their weights are measured."""

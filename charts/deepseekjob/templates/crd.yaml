@@ -81,8 +81,6 @@ spec:
                 maxLength: 253
           spec:
             type: object
-            required:
-            - nodes
             x-kubernetes-validations:
             - message: 'exactly one of training and command must be given: training for the built-in trainer, command for
                 a custom script'
@@ -145,6 +143,7 @@ spec:
               nodes:
                 type: integer
                 description: The number of training pods. Several pods can be scheduled on the same Kubernetes node.
+                default: 1
                 minimum: 1
                 maximum: 4096
               ranksPerNode:
@@ -227,8 +226,12 @@ spec:
                     model.biasUpdateRate
                   rule: '!(has(self.export) && has(self.export.format) && self.export.format == ''Adapter'') || !has(self.model.biasUpdateRate)
                     || self.model.biasUpdateRate == 0.0'
-                - message: training.export.format has no effect without training.lora; remove it
-                  rule: has(self.lora) || !has(self.export) || !has(self.export.format) || self.export.format == 'Disabled'
+                - message: training.export.format Adapter needs training.lora; add that, or remove the format
+                  rule: has(self.lora) || !(has(self.export) && has(self.export.format) && self.export.format == 'Adapter')
+                - message: training.lora.quantize cannot be combined with precision fp8; remove one of them
+                  rule: '!(has(self.lora) && self.lora.quantize) || self.precision != ''fp8'''
+                - message: training.lora.quantize cannot be combined with expertParallel; remove one of them
+                  rule: '!(has(self.lora) && self.lora.quantize) || self.expertParallel == 1'
                 - message: training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode
                   rule: has(self.steps) || self.accumulation.mode != 'Dynamic'
                 - message: training.rankWeights requires a microBatchSize above 1, because each rank gets at least one sample;
@@ -241,8 +244,9 @@ spec:
                   rule: '!(has(self.microBatchSize) && self.microBatchSize == ''Auto'') || self.accumulation.mode == ''Fixed'''
                 - message: training.microBatchSize Auto requires accumulation.steps above 1; set it to the number of samples
                     per rank and optimizer step, for example 16
-                  rule: '!(has(self.microBatchSize) && self.microBatchSize == ''Auto'') || (has(self.accumulation.steps) &&
-                    self.accumulation.steps > 1) || has(self.deepspeed)'
+                  rule: '!(has(self.microBatchSize) && self.microBatchSize == ''Auto'') || has(self.deepspeed) || (has(self.accumulation.steps)
+                    ? self.accumulation.steps > 1 : (has(self.model.pretrained) || (has(self.model.preset) ? self.model.preset
+                    != ''Tiny'' : has(self.model.config))))'
                 - message: training.learningRate.peak must be at most 0.002 with a DeepSeek preset; lower or remove it
                   rule: '!has(self.model.preset) || self.model.preset == ''Tiny'' || !has(self.learningRate.peak) || self.learningRate.peak
                     <= 0.002'
@@ -345,10 +349,11 @@ spec:
                       pretrained:
                         type: string
                         description: 'The model to start from: a Hugging Face model ID, `modelscope://owner/name`, a directory
-                          that is mounted with podTemplate, or `s3://bucket/prefix`. The architecture comes from its config.json;
-                          fields in `config`, such as rope_theta, override it. The weights must be safetensors files in BF16,
-                          FP16, FP32, or block-scaled FP8 or FP4. Downloads use HF_ENDPOINT and HF_TOKEN from the container''s
-                          environment. S3 is read with the endpoint, region and credentials of `checkpoint`.'
+                          that is mounted with podTemplate, or `s3://bucket/prefix`. With `lora`, it may also be an adapter
+                          in the format of peft. The architecture comes from its config.json; fields in `config`, such as
+                          rope_theta, override it. The weights must be safetensors files in BF16, FP16, FP32, or block-scaled
+                          FP8 or FP4. Downloads use HF_ENDPOINT and HF_TOKEN from the container''s environment. S3 is read
+                          with the endpoint, region and credentials of `checkpoint`.'
                         minLength: 1
                         maxLength: 1024
                         x-kubernetes-validations:
@@ -373,12 +378,12 @@ spec:
                   lora:
                     type: object
                     description: Freezes the pretrained model and trains low-rank adapters (LoRA) on its linear layers. Checkpoints
-                      contain only the adapters, so `model.pretrained` must stay available.
+                      contain only the adapters, so `model.pretrained` must stay available. If that is an adapter, training
+                      continues it with its own rank, alpha and layers.
                     properties:
                       rank:
                         type: integer
-                        description: The inner dimension of each adapter.
-                        default: 16
+                        description: The inner dimension of each adapter. Defaults to 16.
                         minimum: 1
                         maximum: 1024
                       alpha:
@@ -404,6 +409,12 @@ spec:
                           type: string
                           minLength: 1
                           maxLength: 200
+                      quantize:
+                        type: boolean
+                        description: If true, the frozen linear layers of the decoder layers are held in 4 bits (QLoRA), in
+                          the NF4 format of bitsandbytes. They then take a quarter of the memory, and each rank holds all
+                          of them. Routed experts are not quantized.
+                        default: false
                   freeze:
                     type: array
                     description: The parts of the pretrained model that are not trained, such as `embed_tokens`, `layers.0`
@@ -690,9 +701,10 @@ spec:
                       rule: type(self) == int || self == 'Auto'
                     x-kubernetes-int-or-string: true
                   microBatchSize:
-                    description: The number of samples per rank in one micro-step (forward and backward pass). With `Auto`,
-                      each rank processes accumulation.steps samples per optimizer step, in the largest micro-batches that
-                      fit in memory. For conversations and prompts, a sample is one record, as in TRL and LLaMA-Factory.
+                    description: The number of samples per rank in one micro-step (forward and backward pass). Without accumulation.steps,
+                      it changes only the memory and the speed, and a step keeps the default batch size. `Auto` selects the
+                      largest size that fits in memory, and accumulation.steps then counts each rank's samples per optimizer
+                      step. For conversations and prompts, a sample is one record, as in TRL and LLaMA-Factory.
                     minimum: 1
                     maximum: 65536
                     x-kubernetes-validations:
@@ -763,8 +775,9 @@ spec:
                     properties:
                       steps:
                         type: integer
-                        description: The number of micro-steps per optimizer step. Defaults to 1, or to 8 in the mode ByStep.
-                          If microBatchSize is not set either, the mode Fixed uses the default batch size.
+                        description: The number of micro-steps per optimizer step. With this field, the batch size is steps
+                          x microBatchSize x ranks. Without it, the mode Fixed uses the default batch size, ByStep uses 8,
+                          and Dynamic uses 1.
                         minimum: 1
                         maximum: 65536
                       mode:
@@ -1109,16 +1122,15 @@ spec:
                     type: object
                     description: Configures periodic evaluation of the loss on held-out data.
                     default:
-                      everySteps: 20
                       batches: 4
                     x-kubernetes-validations:
                     - message: training.eval.everySteps has no effect when everyEpochs is set; remove one of them
-                      rule: '!has(self.everyEpochs) || self.everySteps == 20'
+                      rule: '!has(self.everyEpochs) || !has(self.everySteps)'
                     - message: training.eval.batches has no effect when full is true; remove one of them
                       rule: '!has(self.full) || !self.full || self.batches == 4'
                     - message: training.eval.everySteps 0 turns evaluation off, so its other fields have no effect; remove
                         them
-                      rule: self.everySteps > 0 || !(has(self.path) || has(self.full) || has(self.saveBest))
+                      rule: '!has(self.everySteps) || self.everySteps > 0 || !(has(self.path) || has(self.full) || has(self.saveBest))'
                     - message: training.eval.split applies only if eval.path is a dataset ID; remove it
                       rule: '!has(self.split) || has(self.path) && !self.path.startsWith(''/'') && !self.path.startsWith(''s3://'')'
                     properties:
@@ -1160,8 +1172,8 @@ spec:
                           best checkpoint is exported.
                       everySteps:
                         type: integer
-                        description: The number of optimizer steps between evaluations. 0 disables evaluation.
-                        default: 20
+                        description: The number of optimizer steps between evaluations. 0 disables evaluation. By default,
+                          a pretrained model is evaluated about ten times, and any other every 20 steps.
                         minimum: 0
                         maximum: 1000000000
                       batches:
@@ -1241,9 +1253,10 @@ spec:
                           rule: self.startsWith('/') || self.startsWith('s3://')
                       format:
                         type: string
-                        description: '`Merged`, the default, is a complete model, with the adapters of `lora` added to its
-                          weights. `Adapter` is only the adapters, in the format of the peft library. `Disabled` turns the
-                          export off.'
+                        description: '`Adapter` is only the adapters of `lora`, in the format of the peft library. It is the
+                          default with `lora`, unless the job also changes `model.config` or the router biases. `Merged` is
+                          a complete model, with any adapters added to its unquantized weights. `Disabled` turns the export
+                          off.'
                         enum:
                         - Merged
                         - Adapter
@@ -1258,8 +1271,9 @@ spec:
                         - Best
                       dtype:
                         type: string
-                        description: The data type of the exported weights. Defaults to that of the pretrained model, or to
-                          bf16. `fp8` keeps the block format of a pretrained FP8 model, such as DeepSeek-R1.
+                        description: The data type of the exported weights. Defaults to that of the pretrained model or to
+                          bf16, and to fp32 for adapters. `fp8` writes a complete model in the block format of a pretrained
+                          FP8 model, such as DeepSeek-R1.
                         enum:
                         - bf16
                         - fp16
@@ -1624,7 +1638,7 @@ spec:
                     type: array
                     description: Glob patterns for files and directories that are never uploaded, restored or moved, such
                       as `cache` or `data/*.bin`. A pattern with a slash is matched against the path relative to the checkpoint
-                      directory, and any other against each name.
+                      directory, or to the working directory of `run`, and any other against each name.
                     minItems: 1
                     maxItems: 32
                     x-kubernetes-list-type: atomic
@@ -1735,7 +1749,8 @@ spec:
                         type: integer
                         description: The number of most recent checkpoints to keep in the store. Of the checkpoints saved
                           right after an evaluation, the one with the lowest evaluation loss is also kept, and so are pinned
-                          ones. A versioned bucket needs a lifecycle rule to free the space of deleted checkpoints.
+                          ones. Each keeps only this many of the numbered saves that `pattern` or `completionMarker` declares.
+                          A versioned bucket needs a lifecycle rule to free the space of deleted checkpoints.
                         default: 3
                         minimum: 2
                         maximum: 1000

@@ -81,6 +81,10 @@ class RankEnv:
     """The built-in trainer keeps tokenized raw data in this directory, which lives as long as the pod."""
     store: str | None = None
     """The location of the built-in trainer's run as a StoreConfig in JSON, or None if the job has no store."""
+    kept_checkpoints: int = 3
+    """The number of recent checkpoints that the store keeps."""
+    is_local: bool = False
+    """Whether the rank runs on a person's machine instead of in a pod. Remedies differ between the two."""
     cache_bytes: int = 0
     """The size limit of the token cache. With 0, only the disk size limits it."""
     elastic_world_sizes: tuple[int, int] | None = None

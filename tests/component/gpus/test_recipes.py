@@ -61,7 +61,7 @@ async def test_recipe_trains_resumes_exactly_and_exports(
     else:
         fields["accumulation"] = {"steps": 4}
     fields["data"]["path"] = MODELSCOPE_SCHEME + dataset_id
-    has_room = "7b" not in recipe.file  # One recipe uploads from the device, without snapshots.
+    has_room = "7b.yaml" not in recipe.file  # One recipe uploads from the device, without snapshots.
     write_model(tmp_path / "model", SUPPORTED[SHRUNKEN[CONFIGS[model_id]["model_type"]]])
     with serve_mirror(model_id) as hub, serve_modelscope(dataset_id) as modelscope:
         hub.publish(write_tokenizer(tmp_path / "model", get_template("deepseek")))

@@ -27,6 +27,7 @@ def describe_training(model: Path, data: Path, **changes: Any) -> dict[str, Any]
         "data": {"path": str(data)},
         "sequenceLength": 16,
         "microBatchSize": 2,
+        "accumulation": {"steps": 1},
         "documentMasking": False,
         "auxLossCoefficient": 0,
         "learningRate": {"peak": 0.01, "warmupSteps": 1},

@@ -132,9 +132,9 @@ def test_dry_run_predicts_the_run_without_weights(finished: tuple[Job, Attempt, 
     body = json.dumps(
         {"apiVersion": "ciuic.io/v1alpha1", "kind": "DeepSeekJob", "metadata": {"name": "a"}, "spec": spec}
     )
-    command = [sys.executable, "-m", "ciuic_cli", "run", "--local", "--dry-run", "-f", "-"]
+    command = [sys.executable, "-m", "deepseekjob", "run", "--dry-run", "-f", "-"]
     output = subprocess.check_output(command, input=body, text=True, cwd=tmp_path)
-    assert "The job needs" in output and f"Training takes {len(attempt.losses())} steps." in output
+    assert "memory: about" in output and f"Training takes {len(attempt.losses())} steps." in output
     assert "[[b<|end|>]]" in output and "per epoch: 36, per step: 32" in output
     assert all(warning["message"] in output for warning in attempt.records("warning"))
 

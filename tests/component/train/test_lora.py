@@ -21,61 +21,8 @@ from ciuic_trainer.commands.export import main as export_checkpoint
 from tests.component.train.jobs import commit_snapshot
 from tests.component.train.lora_settings import LORA, STEPS, describe_training, write_model
 from tests.component.train.patches import with_logits_limit
+from tests.component.train.peft_reference import MIDDLE, compare_exports, run, train_with_peft
 from tests.support.processes.ranks import Attempt, Job, call, job
-
-MIDDLE = CheckpointId(2, 1)
-
-
-def run(running: Job, number: int = 1, restore: CheckpointId | None = None) -> Attempt:
-    attempt = running.start(number, restore=restore)
-    assert attempt.wait() == (0,) * running.world_size, attempt.outputs()
-    return attempt
-
-
-def train_with_peft(training: Training) -> tuple[list[float], int]:
-    """Return the losses of a plain loop on the batches of two ranks, and its number of trained parameters."""
-    import torch
-    from peft import LoraConfig, get_peft_model
-    from transformers import AutoModelForCausalLM
-
-    from ciuic_trainer.data.batch import Batch
-    from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch
-    from ciuic_trainer.data.mixture import Mixture
-    from ciuic_trainer.data.sampler import build_sample_order
-    from ciuic_trainer.data.sources import LocalFiles
-
-    model: Any = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
-    if training.lora is None:
-        for name, parameter in model.named_parameters():
-            parameter.requires_grad_(not any(f"{pattern}." in name for pattern in training.freeze or ()))
-    else:
-        layers = [name for name, _ in model.named_modules() if "_proj" in name]
-        torch.manual_seed(training.seed)
-        model = get_peft_model(model, LoraConfig(r=LORA["rank"], lora_alpha=LORA["alpha"], target_modules=layers))
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    groups = [
-        {
-            "params": [parameter for parameter in trained if parameter.dim() > 1],
-            "weight_decay": training.weight_decay or 0.0,
-        },
-        {"params": [parameter for parameter in trained if parameter.dim() == 1], "weight_decay": 0},
-    ]
-    optimizer = torch.optim.AdamW(groups, betas=(0.9, 0.999))
-    split = TokenSplit([LocalFiles(Path(training.data.path))], Split.TRAIN, training.get_sequence_length())
-    order = build_sample_order(split.sizes, training.seed, Mixture())
-    losses = []
-    for step in range(STEPS):
-        batch = Batch.from_samples(read_batch(split, order, 4 * step, 4), flagged=False)
-        logits = model(input_ids=batch.model_inputs()["input_ids"]).logits
-        loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), batch.labels.flatten())
-        loss.backward()  # type: ignore[no-untyped-call]
-        torch.nn.utils.clip_grad_norm_(trained, 1.0)
-        for group in optimizer.param_groups:
-            group["lr"] = training.compute_learning_rate(step + 1, 1)
-        optimizer.step()
-        optimizer.zero_grad()
-        losses.append(loss.item())
-    return losses, sum(parameter.numel() for parameter in trained)
 
 
 @pytest.fixture(scope="module")
@@ -114,30 +61,16 @@ def test_resumes_with_another_world_size_and_merges(
     config = parse_url(str(written.directory.parent / "run"))
     key = build_compatibility_key(written.training)
     store = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key, job_uid="job")
-    fields = written.training.to_json() | {"microBatchSize": 4, "export": {"path": str(tmp_path / "merged")}}
+    fields = written.training.to_json() | {
+        "microBatchSize": 4,
+        "export": {"path": str(tmp_path / "merged"), "format": "Merged"},
+    }
     with job(context, tmp_path, fields, world_size=1, memory_every=2) as running:
         snapshots.fetch_checkpoint({0: running.tier(0)}, MIDDLE, store, lambda: True)
         losses = run(running, 2, MIDDLE).losses()
     assert losses == pytest.approx({step: first.losses()[step] for step in (3, 4)}, abs=1e-5)
     error, change = call(context, compare_exports, model, written.directory.parent / "adapter", tmp_path / "merged")
     assert error < 1e-3 < 0.05 < change
-
-
-def compare_exports(source: Path, adapter: Path, merged: Path) -> tuple[float, float]:
-    """Return how far the logits of a source with its adapter are from those of the merged model, and of the source."""
-    import warnings
-
-    import torch
-    from peft import PeftModel
-    from transformers import AutoModelForCausalLM
-
-    tokens = torch.arange(16).view(1, -1)
-    base, complete = (AutoModelForCausalLM.from_pretrained(path) for path in (source, merged))
-    original = base(tokens).logits
-    with warnings.catch_warnings():
-        warnings.filterwarnings("error", "Found missing adapter keys")
-        adapted = PeftModel.from_pretrained(base, adapter)(tokens).logits
-    return (adapted - complete(tokens).logits).abs().max().item(), (adapted - original).abs().max().item()
 
 
 def test_checkpoint_exports_as_adapter_and_merged(
@@ -202,7 +135,9 @@ VARIANTS: dict[str, dict[str, Any]] = {
 def test_variant_matches_a_plain_loop_and_resumes(
     context: ForkServerContext, model: Path, data: Path, tmp_path: Path, variant: str
 ) -> None:
-    fields = describe_training(model, data, export={"path": str(tmp_path / "export")}, **VARIANTS[variant])
+    fields = describe_training(
+        model, data, export={"path": str(tmp_path / "export"), "format": "Merged"}, **VARIANTS[variant]
+    )
     with job(context, tmp_path, fields, memory_every=2, patch=partial(with_logits_limit, 8 * 1024)) as running:
         first = run(running)
         resumed = run(running, 2, MIDDLE)

@@ -37,6 +37,7 @@ def test_losses_equal_those_of_sft_trainer(context: ForkServerContext, tmp_path:
         "data": {"path": str(CHAT_FILE), "heldOutEvery": 0},
         "sequenceLength": 64,
         "microBatchSize": 1,
+        "accumulation": {"steps": 1},
         "learningRate": {"peak": 1e-3, "warmupSteps": 0},
     }
     with job(context, tmp_path, fields, world_size=1) as running:
@@ -46,3 +47,29 @@ def test_losses_equal_those_of_sft_trainer(context: ForkServerContext, tmp_path:
     expected, _ = call(context, train_with_trl, running.resolved, records)
     print("trainer:", attempt.losses(), "SFTTrainer:", expected)
     assert list(attempt.losses().values()) == pytest.approx(expected, abs=1e-5)
+
+
+def test_held_out_loss_of_qlora_equals_that_of_sft_trainer(context: ForkServerContext, tmp_path: Path) -> None:
+    model = snapshot_download(MODEL_ID, allow_patterns=["*.json", "*.txt", "model.safetensors"], ignore_patterns="*/*")
+    lines = CHAT_FILE.read_text().splitlines(keepends=True)
+    (tmp_path / "train.jsonl").write_text("".join(lines[8:]))
+    (tmp_path / "held-out.jsonl").write_text("".join(lines[:8]))  # TRL evaluates them as one batch.
+    fields = {
+        "steps": 16,
+        "model": {"pretrained": model},
+        "lora": {"quantize": True},
+        "data": {"path": str(tmp_path / "train.jsonl"), "heldOutEvery": 0},
+        "eval": {"path": str(tmp_path / "held-out.jsonl"), "full": True, "everySteps": 16},
+        "sequenceLength": 128,
+        "microBatchSize": 1,
+        "accumulation": {"steps": 1},
+        "learningRate": {"peak": 1e-3, "warmupSteps": 0},
+    }
+    with job(context, tmp_path / "job", fields, world_size=1) as running:
+        attempt = running.start(1)
+        assert attempt.wait() == (0,), attempt.outputs()
+    records = call(context, list_records_in_order, running.training, tmp_path / "job/datasets/0")
+    expected, _ = call(context, train_with_trl, running.resolved, records, list(map(json.loads, lines[:8])))
+    before, after = (record["loss"] for record in attempt.records("eval"))
+    print("held-out loss:", before, "before,", after, "after; SFTTrainer:", expected[-1])
+    assert after == pytest.approx(expected[-1], rel=0.02) and after < 0.9 * before

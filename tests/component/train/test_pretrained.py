@@ -3,16 +3,16 @@
 import json
 import os
 import shutil
+from dataclasses import replace
 from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, Qwen2Config
 
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
@@ -21,6 +21,7 @@ from ciuic_trainer.commands import export
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export import writer
 from ciuic_trainer.export.source_tensors import quantize_fp4
+from ciuic_trainer.model import quantized
 from ciuic_trainer.model.build import build_transformers_config
 from ciuic_trainer.model.hf_names import FileTensor
 from ciuic_trainer.model.pretrained import WeightIndex, read_tensors, unpack_fp4
@@ -30,7 +31,7 @@ from ciuic_trainer.pretrained.model_files import compute_revision
 from ciuic_trainer.pretrained.source import Pretrained, resolve_model
 from tests.component.train.jobs import SHORT_RUN, commit_snapshot, training
 from tests.support.fakes.hub import serve_mirror
-from tests.support.processes.ranks import job
+from tests.support.processes.ranks import job, single_rank_env
 from tools.processes.s3_server import S3Server
 
 BLOCK = (24, 40)
@@ -219,15 +220,15 @@ def test_lora_on_two_pods_resumes_and_merges_a_model_from_a_hub(
     assert changed == {name for name in initial if "proj" in name and ".experts." not in name}
 
 
-def test_disk_is_checked_before_a_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    directory = tmp_path / "snapshots" / "commit"
+def test_each_pod_needs_room_only_for_its_missing_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory = tmp_path / "model/snapshots/commit"
     directory.mkdir(parents=True)
     (directory / "cached").touch()
-    monkeypatch.setattr(hub, "list_file_sizes", lambda *_: {"cached": 9e9, "a": 2e9, "b": 2e9})
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=3e9))
-    shared_download.require_disk_space("org/tiny", directory, ["cached", "a"])
-    with pytest.raises(ConfigurationError, match=r"must download 4\.0 GB of org/tiny, .* only 3\.0 GB free"):
-        shared_download.require_disk_space("org/tiny", directory, ["cached", "a", "b"])
+    sizes = {"cached": 900, "a": 1, "b": 20, "c": 4}
+    monkeypatch.setattr(hub, "list_file_sizes", lambda *_: sizes)
+    pods = [replace(single_rank_env(tmp_path), rank=rank, world_size=4, local_world_size=2) for rank in (0, 2)]
+    needs = [shared_download.plan_download("org/tiny", directory, list(sizes), env) for env in pods]
+    assert [need.size_bytes for need in needs] == [20, 5]
 
 
 @pytest.mark.parametrize(("start", "length"), [(0, 5000), (0, 1), (99, 2), (2350, 151), (4999, 1)])
@@ -256,6 +257,32 @@ def test_any_partition_of_an_fp4_matrix_is_dequantized(tmp_path: Path, start: in
     read_tensors(files, list(reads))
     expected = torch.tensor([0.5, 1.0, -6.0, 6.0]).repeat(32) * scales.flatten().repeat_interleave(32)
     assert torch.equal(partition, expected[start : start + length])
+
+
+def test_quantized_model_computes_as_one_with_rounded_matrices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Qwen, and so the R1 distills, have biases in their linear layers. A new model's are zero."""
+    from bitsandbytes.functional import dequantize_4bit, quantize_4bit
+
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+    config = Qwen2Config(vocab_size=32, hidden_size=64, intermediate_size=64, num_hidden_layers=1, **heads)
+    torch.manual_seed(0)
+    reference = AutoModelForCausalLM.from_config(config).requires_grad_(False)
+    for parameter in reference.parameters():
+        parameter.normal_(std=0.3)
+    reference.save_pretrained(tmp_path)
+    for parameter in reference.model.layers.parameters():
+        if parameter.dim() == 2:
+            parameter.copy_(dequantize_4bit(*quantize_4bit(parameter, quant_type="nf4", compress_statistics=True)))
+
+    monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
+    model = quantized.build_without_weights(config).requires_grad_(False)
+    quantized.allocate_other_weights(model, torch.device("cpu"), torch.float32)
+    model.load_state_dict(reference.state_dict(), strict=False)  # The model has no place for the matrices.
+    quantized.load_quantized_weights(model, LocalWeightFiles("the model", tmp_path), None)
+
+    tokens = torch.arange(16).view(2, 8)
+    torch.testing.assert_close(model(tokens).logits, reference(tokens).logits)
 
 
 def test_fp4_rounding_keeps_a_matrix_that_grew_slightly() -> None:
@@ -329,12 +356,13 @@ def test_model_code_runs_only_with_permission(tmp_path: Path, monkeypatch: pytes
 
 
 def test_changed_config_is_detected_on_resume(tmp_path: Path) -> None:
-    (tmp_path / "config.json").write_text("{}")
-    revision = compute_revision("/model", tmp_path, None)
-    assert compute_revision("/model", tmp_path, revision) == revision
-    (tmp_path / "config.json").write_text('{"rope_theta": 1}')
+    config_file = tmp_path / "config.json"
+    config_file.write_text("{}")
+    revision = compute_revision("/model", config_file, None)
+    assert compute_revision("/model", config_file, revision) == revision
+    config_file.write_text('{"rope_theta": 1}')
     with pytest.raises(ConfigurationError, match="has changed since the checkpoint was written"):
-        compute_revision("/model", tmp_path, revision)
+        compute_revision("/model", config_file, revision)
 
 
 def test_git_lfs_pointer_is_named(tmp_path: Path) -> None:

@@ -1,12 +1,14 @@
 """Tests that the standard layouts are recognized, and that nothing is guessed or dropped silently."""
 
 import json
+import shlex
 from typing import Any
 
 import pytest
 import yaml
 
 from ciuic_api.training.spec import Columns, PromptFormat
+from ciuic_cli.commands.finetune import parse_columns
 from ciuic_trainer.preparation.conversation import Conversation, InvalidRecordError
 from ciuic_trainer.preparation.examples import Completion, Example, Text, parse_example
 
@@ -68,7 +70,8 @@ def test_other_layouts_are_refused_with_a_declaration_that_works(names: tuple[st
     with pytest.raises(InvalidRecordError) as raised:
         parse_example(record, is_fine_tuning_row=True)
     assert str(list(record)) in str(raised.value)
-    columns = Columns.model_validate(yaml.safe_load(str(raised.value).split("`")[1])["columns"])
+    columns = Columns.model_validate(yaml.safe_load(str(raised.value).split("`")[5])["columns"])
+    assert parse_columns(shlex.split(str(raised.value).split("`")[1])[1]) == columns.to_json()
     assert parse_example(record, columns, is_fine_tuning_row=True) == parse_example(ALPACA)
 
 
@@ -106,3 +109,8 @@ def test_content_parts_of_llamafactory_equal_the_openai_format() -> None:
         {"role": "assistant", "content": "a"},
     ]
     assert parse_example({"messages": with_parts}) == parse_example({"messages": expected})
+
+
+def test_records_inside_one_object_are_not_taken_for_columns() -> None:
+    with pytest.raises(InvalidRecordError, match="has its records in a list under 'data'; make that list the whole"):
+        parse_example({"version": "1", "data": [ALPACA]})

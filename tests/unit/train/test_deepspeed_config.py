@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.validation import find_setting_errors
 from ciuic_api.training.deepspeed_config import Settings
+from ciuic_api.training.deepspeed_conflicts import find_deepspeed_error
 from ciuic_api.training.deepspeed_keys import IGNORED_KEYS, UNSUPPORTED_KEYS
-from ciuic_api.training.deepspeed_overrides import find_deepspeed_error
 from ciuic_api.training.deepspeed_schema import SPELLINGS
 from ciuic_api.training.spec import Training
 from tests.support.deepspeed_configs import AUTO_SIZES, AUTO_STAGE_2, AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK, SHORT_NAMES

@@ -87,8 +87,8 @@ def test_a_model_is_pinned_to_its_commit(repository: tuple[str, Mirror], tmp_pat
     directory = hub.download_model_files(name, None, lambda: None)
     assert directory.name == commit and [file.name for file in directory.iterdir()] == ["config.json"]
     mirror.publish(write_files(tmp_path / "second", {"config.json": "{}", "model.safetensors": "second"}))
-    weights = hub.download_weights(name, commit, ["model.safetensors"], lambda: None)
-    assert (weights / "model.safetensors").read_text() == "first"
+    hub.download_weights(name, directory, ["model.safetensors"], lambda: None)
+    assert (directory / "model.safetensors").read_text() == "first"
     mirror.requests.clear()
     assert hub.download_model_files(name, commit, lambda: None) == directory and not mirror.requests
 
@@ -102,7 +102,8 @@ def test_current_files_in_the_users_cache_are_reused(
     cached = write_files(tmp_path / "MODELSCOPE_CACHE" / layout, {"a.safetensors": "same", "b.safetensors": "old"})
     published = {"a.safetensors": "same", "b.safetensors": "new"}
     commit = mirror.publish(write_files(tmp_path / "model", published))
-    directory = hub.download_weights(name, commit, list(published), lambda: None)
+    directory = hub.download_model_files(name, commit, lambda: None)
+    hub.download_weights(name, directory, list(published), lambda: None)
     assert {file: (directory / file).read_text() for file in published} == published
     assert not [request for request in mirror.requests if "a.safetensors" in request]
     assert (cached / "b.safetensors").read_text() == "old"

@@ -17,6 +17,7 @@ from ciuic_api.training.memory_estimate import (
 from ciuic_api.training.model import Model
 from ciuic_api.training.snapshot_layout import SnapshotSpace
 from ciuic_api.training.spec import Training
+from tools.recipes import CONFIGS
 
 
 def training(**fields: Any) -> Training:
@@ -126,8 +127,8 @@ def test_error_suggests_settings_that_fit() -> None:
     assert find_memory_warning(training(), 64, make_budget(80)) is None
     error_text = find_memory_warning(training(), 8, make_budget(40)) or ""
     assert "can safely use 36 GiB of device memory. If it fails, it should fit with " in error_text
-    assert "offload_optimizer: {device: cpu}" in error_text and " or 16 ranks instead of 8" in error_text
-    assert "more ranks with more memory" in (find_memory_warning(training(), 2, make_budget(1)) or "")
+    assert "offload_optimizer: {device: cpu}" in error_text and " or 16 GPUs instead of 8" in error_text
+    assert "hardware with more memory" in (find_memory_warning(training(), 2, make_budget(1)) or "")
 
 
 def test_offloaded_state_must_fit_in_host_memory() -> None:
@@ -138,7 +139,7 @@ def test_offloaded_state_must_fit_in_host_memory() -> None:
     assert "; on the host 36.57 GiB, but each rank has only 36 GiB of host memory; it should fit with " in error_text
     assert (
         "offload_optimizer: {device: nvme, nvme_path: /cache}" in error_text
-        and " or 16 ranks instead of 8" in error_text
+        and " or 16 GPUs instead of 8" in error_text
     )
     assert "no offload in training.deepspeed" in (find_memory_warning(offloads, 8, make_budget(80, host=36)) or "")
     both = find_memory_error(offloads, 8, make_budget(3, host=36)) or ""
@@ -160,7 +161,7 @@ def test_only_the_weights_and_the_optimizer_can_refuse_a_job(cpu: bool) -> None:
     assert find_memory_error(training(), 8, build_budget(state - 1))
     assert find_memory_error(training(), 8, build_budget(state)) is None
     warning = find_memory_warning(training(), 8, build_budget(needed.device))
-    assert warning and "16 ranks instead of 8" in warning and ("offload" in warning) is not cpu
+    assert warning and f"16 {'ranks' if cpu else 'GPUs'} instead of 8" in warning and ("offload" in warning) is not cpu
 
 
 def test_warning_and_auto_start_from_the_free_memory() -> None:
@@ -193,7 +194,7 @@ LLAMA |= {"intermediate_size": 11008, "num_attention_heads": 32, "num_key_value_
     ("model", "longest", "gibibytes", "length"),
     [
         ({"preset": "DeepSeek-V2-Lite"}, 10**6, 80, 4096),
-        ({"preset": "DeepSeek-V2-Lite"}, 10**6, 26.7, 2048),
+        ({"preset": "DeepSeek-V2-Lite"}, 10**6, 24.3, 2048),
         ({"preset": "DeepSeek-V2-Lite"}, 10**6, 1, 512),
         ({"preset": "DeepSeek-V2-Lite"}, 3000, 80, 2048),
         ({"preset": "DeepSeek-V2-Lite"}, 300, 80, 256),
@@ -295,3 +296,19 @@ def test_auto_checkpointing_does_not_change_the_automatic_sizes(device: int) -> 
 def test_checkpointing_is_suggested_if_the_job_does_not_fit_without_it() -> None:
     message = find_memory_warning(training(activationCheckpointing="Disabled", microBatchSize=1), 64, make_budget(40))
     assert message and "it should fit with activationCheckpointing: Auto" in message
+
+
+def describe_7b(**fields: Any) -> Training:
+    name = "deepseek-ai/DeepSeek-R1-Distill-Qwen-7B"
+    training = Training.model_validate({"model": {"pretrained": name}, "data": {"path": "/data"}} | fields).resolve(1)
+    return training.model_copy(update={"model": training.model.with_stored_config(CONFIGS[name])})
+
+
+def test_advice_names_qlora_first_or_the_programs_that_hold_the_gpu() -> None:
+    small = MemoryBudget(host=2**35, device=12 * 10**9, device_in_use=2**28)
+    for training in (describe_7b(), describe_7b(lora={})):
+        assert "it should fit with QLoRA (--qlora" in (find_memory_error(training, 1, small) or "")
+    assert find_memory_warning(describe_7b(lora={"quantize": True}), 1, small) is None
+    busy = MemoryBudget(host=2**35, device=24 * 10**9, device_in_use=16 * 2**30)
+    advice = find_memory_warning(describe_7b(lora={}), 1, busy) or ""
+    assert "fit with a free GPU (other programs hold about 15 GiB" in advice and "CUDA_VISIBLE_DEVICES" in advice

@@ -286,9 +286,7 @@ def test_tokenizer_without_the_end_token_is_rejected(tmp_path: Path) -> None:
     text = lines_file(tmp_path / "a.jsonl")
     tokenize([text], tmp_path / "first", OPTIONS)
     options = replace(OPTIONS, tokenizer=tmp_path / "first" / TOKENIZER, end_token="</s>")
-    with pytest.raises(
-        ConfigurationError, match="has no token '</s>'; specify its end-of-document token with --end-token"
-    ):
+    with pytest.raises(ConfigurationError, match="has no token '</s>'; name its end-of-document token as eos_token"):
         tokenize([text], tmp_path / "out", options)
 
 

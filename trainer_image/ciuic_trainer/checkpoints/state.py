@@ -86,7 +86,7 @@ def load_section(shard: ShardHeader, name: str, struct_type: type[Stored]) -> St
     except msgspec.ValidationError as error:
         raise RestoreError(
             f"cannot load the {name} state of checkpoint {shard.identity.checkpoint}: {error};"
-            " use the image and command that wrote it, or choose another checkpoint.run"
+            " use the version and command that wrote it, or start a run with another name"
         ) from error
 
 
@@ -100,5 +100,6 @@ def _require_compatible(saved: RunMetadata, current: RunMetadata) -> None:
             problem = f"{name} is {old} in the checkpoint and {new} in this job"
     if problem:
         raise RestoreError(
-            f"the checkpoint is incompatible: {problem}; undo the change or choose another checkpoint.run"
+            f"the checkpoint is incompatible: {problem}; undo the change, or start a run with another name. To keep"
+            " what was learned, make this run's export its training.model.pretrained"
         )

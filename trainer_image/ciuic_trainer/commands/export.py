@@ -36,7 +36,7 @@ from ciuic_store.run_options import (
 from ciuic_store.selection import ExportError, hold_checkpoint
 from ciuic_store.snapshots.resharding import BUFFER_PREFIX, iter_partitions
 from ciuic_store.snapshots.shard_format import ParsedShard, ShardFormatError, parse_shard
-from ciuic_trainer.commands.inputs import fetch_pretrained, open_input, open_source_weights
+from ciuic_trainer.commands.inputs import open_input, open_remote_input
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, parse_manifest
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export.adapters import merge_adapters, write_adapters
@@ -45,6 +45,7 @@ from ciuic_trainer.export.source_tensors import STORED_DTYPES, Weight
 from ciuic_trainer.export.writer import write_model
 from ciuic_trainer.model.trainable import compute_source_digest
 from ciuic_trainer.model.weight_files import WeightFiles
+from ciuic_trainer.pretrained.source import ModelReader
 from ciuic_trainer.storage import LocalFolder
 
 
@@ -115,11 +116,28 @@ def _write_export(options: argparse.Namespace, run: CheckpointRepository, manife
     model = model.model_copy(update={"pretrained": options.pretrained or model.pretrained})
     metadata = read_run_metadata(run, manifest)
     with tempfile.TemporaryDirectory(prefix=".", dir=staging) as scratch:
+        pretrained = None
         try:
-            pretrained, revision = fetch_pretrained(options, model, metadata.pretrained_revision, Path(scratch))
-            description = describe_model(model, metadata.sequence_length, pretrained, options.dtype)
+            if model.pretrained is not None:
+                pretrained = ModelReader(Path(scratch), partial(open_remote_input, options)).open(model, metadata)
+                model = pretrained.spec
+            directory = pretrained.directory if pretrained else None
+            description = describe_model(model, metadata.sequence_length, directory, options.dtype)
         except ConfigurationError as error:
-            raise ExportError(f"{error}. If the model has moved, pass its location with --pretrained") from error
+            remedy = "If the model has moved, pass its location with --pretrained"
+            if metadata.adapter_revision is not None:
+                remedy = (
+                    f"The run has started from the adapter {origin}, and needs it as well as the base model. If that"
+                    " adapter has moved, pass its location with --pretrained"
+                )
+            raise ExportError(f"{error}. {remedy}") from error
+        adapter = pretrained.adapter if pretrained else None
+        if (adapter is None) != (metadata.adapter_revision is None):
+            kind = "an adapter" if adapter is None else "a complete model"
+            raise ExportError(f"the run has started from {kind}, {origin}; pass its location with --pretrained")
+        if adapter is not None and lora is not None:
+            lora = lora.model_copy(update={"rank": adapter.rank, "alpha": adapter.alpha})
+            origin = adapter.base_model
         if options.no_tokenizer:
             description.remove_tokenizer()
         elif options.data or metadata.overrides_tokenizer or not description.has_tokenizer():
@@ -127,12 +145,12 @@ def _write_export(options: argparse.Namespace, run: CheckpointRepository, manife
         description.add_stop_token(metadata.stop_token)
         shard = download_parameters(run, manifest, Path(scratch) / "parameters")
         provenance = {"run": options.run, "step": manifest.checkpoint.step, "pretrained": origin}
-        provenance["revision"] = metadata.pretrained_revision or revision
+        provenance |= {"revision": metadata.pretrained_revision, "promptFormat": metadata.prompt_format}
         weights = list(list_weights(shard, torch.float32 if lora else description.dtype))
         source = None
         shapes = {weight.name: weight.shape for weight in weights}
-        if model.pretrained and pretrained and not options.adapter and (lora or description.needs_source(shapes)):
-            source = open_source_weights(options, model.pretrained, pretrained)
+        if pretrained and not options.adapter and (lora or description.needs_source(shapes)):
+            source = pretrained.open_weights()
             _verify_source(source, description, shapes.keys(), metadata.frozen_digest)
             if lora:
                 weights = merge_adapters(weights, lora, description.dtype)
@@ -147,7 +165,10 @@ def _write_export(options: argparse.Namespace, run: CheckpointRepository, manife
         content = "fp8"
     else:
         content = str(description.dtype).removeprefix("torch.")
-    return f"{parameters:,} parameters, {written:,} bytes of {content}"
+    if lora and lora.quantize and not options.adapter:
+        content += ", merged into the original weights instead of the 4-bit ones"
+    counted = "trained parameters" if lora else "parameters"
+    return f"{parameters:,} {counted}, {written:,} bytes of {content}"
 
 
 def _verify_source(source: WeightFiles, description: Description, trained: Set[str], saved_digest: str | None) -> None:
@@ -190,11 +211,11 @@ def read_model(manifest: Manifest) -> Model:
 
 
 def read_lora(manifest: Manifest) -> Lora | None:
-    """Return the rank and alpha in a valid compatibility key, or None if the run has no adapters."""
+    """Return the settings in a valid compatibility key, or None if the run has no adapters."""
     stored = parse_key(manifest.compatibility_key).get("lora")
     if not stored:
         return None
-    return Lora(rank=stored["r"], alpha=stored["lora_alpha"])
+    return Lora(rank=stored["r"], alpha=stored["lora_alpha"], quantize=stored.get("quantize", False))
 
 
 def _decode_model(stored: dict[str, Any]) -> Model:

@@ -20,6 +20,7 @@ from pathlib import Path
 from tokenizers import Tokenizer
 from tqdm import tqdm
 
+from ciuic_api.data_files import TOKEN_SUFFIXES, split_suffixes
 from ciuic_api.training.spec import Columns, OnInvalid, PromptFormat
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, Manifest, Split
 from ciuic_trainer.data.sources import LocalFiles
@@ -29,7 +30,7 @@ from ciuic_trainer.preparation.encoder import END_TOKEN, Encoder
 from ciuic_trainer.preparation.new_tokenizer import DEFAULT_VOCABULARY, train_tokenizer
 from ciuic_trainer.preparation.omissions import Omissions
 from ciuic_trainer.preparation.preview import describe_sample, read_first_samples
-from ciuic_trainer.preparation.raw_files import TOKEN_SUFFIXES, RawFile, find_local_files, split_suffixes
+from ciuic_trainer.preparation.raw_files import RawFile, find_local_files
 from ciuic_trainer.pretrained import hub
 
 PREVIEW_SAMPLES = 3
@@ -90,7 +91,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         *inputs, directory = paths
         manifest = tokenize(inputs, directory, options)
     except (ConfigurationError, OSError) as error:
-        sys.exit(f"error: {error}")
+        sys.exit(f"error: {error}\nThe fields of training.data are options here, such as --columns or --chat-template.")
     _print_summary(manifest, directory)
     print(f"training.data.path: {directory}, training.model.config.vocab_size: at least {manifest.vocabulary_size}")
 

@@ -83,7 +83,9 @@ def count_total_steps(
 def describe_settings(training: Training, batch_size: int) -> str:
     """Summarize the resolved settings of a run whose number of steps is known."""
     rate = training.learning_rate
-    parts = [f"LoRA of rank {training.lora.rank}" if training.lora else training.kind]
+    parts: list[str] = [training.kind]
+    if training.lora is not None:
+        parts = [f"{'QLoRA' if training.lora.quantize else 'LoRA'} of rank {training.lora.get_rank()}"]
     if training.epochs is not None:
         parts.append(f"epochs {training.epochs:g}")
     parts.append(f"batch size {batch_size}, sequence length {training.get_sequence_length()}")

@@ -8,13 +8,13 @@ from safetensors.torch import save_file
 
 from ciuic_api.training.spec import ExportDtype, Lora
 from ciuic_trainer.model.trainable import build_peft_config, find_adapted_layer, name_adapter_parameters
+from ciuic_trainer.model.weight_files import ADAPTER_CONFIG, ADAPTER_FILE
+from ciuic_trainer.pretrained.adapter import name_stored_tensor
 from ciuic_trainer.storage import Folder
 
 from .description import DTYPES, Description, encode_json
 from .source_tensors import Weight
-from .writer import ADAPTER_CONFIG, PROVENANCE, remove_model, write_file
-
-ADAPTER_FILE = "adapter_model.safetensors"
+from .writer import PROVENANCE, remove_model, write_file
 
 
 def _pair_adapters(weights: Sequence[Weight]) -> dict[str, tuple[Weight, Weight]]:
@@ -33,7 +33,7 @@ def merge_adapters(weights: Sequence[Weight], lora: Lora, dtype: torch.dtype) ->
     def multiply(down: Weight, up: Weight) -> torch.Tensor:
         first = down.load().view(down.shape)
         second = up.load().view(up.shape)
-        return (second @ first).mul_(lora.get_alpha() / lora.rank)
+        return (second @ first).mul_(lora.get_alpha() / lora.get_rank())
 
     updates = []
     for layer, (down, up) in _pair_adapters(weights).items():
@@ -68,12 +68,11 @@ def write_adapters(
         return 0
     stored_dtype = getattr(torch, DTYPES[dtype]) if dtype else torch.float32
     tensors = {
-        f"base_model.model.{weight.name.removesuffix('.default.weight')}.weight": (
-            weight.load().view(weight.shape).to(stored_dtype, copy=True)
-        )
+        name_stored_tensor(weight.name): weight.load().view(weight.shape).to(stored_dtype, copy=True)
         for weight in adapters
     }
     remove_model(folder, keep_weights=False)
+    provenance = {**provenance, "quantize": lora.quantize}  # `chat` loads the model as it was trained.
     for name, content in (description.files | {PROVENANCE: encode_json(provenance)}).items():
         write_file(folder, name, content)
     folder.write(ADAPTER_FILE, partial(save_file, tensors, metadata={"format": "pt"}))

@@ -13,7 +13,7 @@ import torch.distributed
 
 from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
-from ciuic_api.training.spec import RUN_SCHEME, ExportFormat, Training
+from ciuic_api.training.spec import EXPORT_DIRECTORY, RUN_SCHEME, Export, ExportFormat, Training
 from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.checkpoints.snapshot import compute_state_digests, get_persistent_buffers
 from ciuic_trainer.engine.adapter import Engine, full_shape, partition_size
@@ -45,12 +45,12 @@ class CompletionExport:
         self._data = data
         self._env = env
         # A standalone run has no store for the default export.
-        self._export = training.get_export() if training.export or env.store else None
-        self.claim = (env.job, self._export.location) if self._export else None
+        self.settings = find_export(training, pretrained) if training.export or env.store else None
+        self.claim = (env.job, self.settings.location) if self.settings else None
 
     def check_destination(self, restored: RunMetadata | None) -> None:
         """Check the destination before training, unless the restored run has done so. Raises ConfigurationError."""
-        if export := self._export:
+        if export := self.settings:
             config = {}
             if self._pretrained is not None:
                 config = read_stored_config(self._pretrained.spec.pretrained, self._pretrained.directory)
@@ -61,7 +61,7 @@ class CompletionExport:
 
     def run(self, engine: Engine, step: int, device: Device, log: Log) -> None:
         """Write the model. All ranks must call this. Raises ConfigurationError if the destination cannot be written."""
-        export = self._export
+        export = self.settings
         pretrained = self._pretrained
         if export is None:
             return
@@ -76,16 +76,17 @@ class CompletionExport:
         lora = self._training.lora
         weights = list(_list_weights(engine, torch.float32 if lora else description.dtype, device))
         env = self._env
-        log.info(f"exporting the model to {export.location}")
+        is_adapter = export.format is ExportFormat.ADAPTER
+        place = export.path or f"the run's directory {EXPORT_DIRECTORY}"
+        log.info(f"exporting the {'adapter' if is_adapter else 'model'} to {place}")
         # Every rank plans the same files, so each needs the complete description.
         if self._data.overrides_tokenizer or not description.has_tokenizer():
             self._add_data_tokenizer(description, log)
         description.add_stop_token(self._data.stop_token)
         digest = reduce_digests(compute_state_digests(engine, ("parameters",)), device.torch)["parameters"]
         provenance = {"job": env.job, "step": step, "pretrained": model.pretrained, "digest": f"{digest:016x}"}
-        provenance["revision"] = revision
+        provenance |= {"revision": revision, "promptFormat": self._training.data.prompt_format}
         source = None
-        is_adapter = export.format is ExportFormat.ADAPTER
         shapes = {weight.name: weight.shape for weight in weights}
         if pretrained is not None and not is_adapter and (lora or description.needs_source(shapes)):
             source = pretrained.open_weights()
@@ -99,7 +100,7 @@ class CompletionExport:
             else:
                 size_bytes = write_model(folder, description, weights, provenance, source, team)
         log.record("export", step=step, path=export.location, bytes=size_bytes)
-        log.info(f"exported step {step} to {export.location} ({size_bytes:,} bytes of weights)")
+        log.info(f"exported step {step} ({size_bytes:,} bytes of weights)")
         # A rank that exited early would look stuck or finished while rank 0 is still uploading.
         torch.distributed.barrier()
 
@@ -115,7 +116,7 @@ class CompletionExport:
             yield folder
         except OSError as error:
             raise ResourceError(
-                f"{FIELD}: {path} cannot be written: {error}; check the volume's permissions and free space"
+                f"{FIELD}: {path} cannot be written: {error}; check its permissions and free space"
             ) from error
 
     def _claim(self, folder: Folder, path: str) -> None:
@@ -134,6 +135,13 @@ class CompletionExport:
         end_token = self._data.sources[0].manifest.end_token
         if not description.use_data_tokenizer(open_folder(path, self._env, "training.data"), end_token):
             log.info(f"the export has no tokenizer, because {path} has none")
+
+
+def find_export(training: Training, pretrained: Pretrained | None) -> Export | None:
+    """Return the export of settings whose model has been given its sizes."""
+    if pretrained is not None:
+        training = training.model_copy(update={"model": pretrained.spec})
+    return training.get_export()
 
 
 def _list_weights(engine: Engine, dtype: torch.dtype, device: Device) -> Iterator[Weight]:

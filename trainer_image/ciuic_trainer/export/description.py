@@ -31,10 +31,9 @@ from ciuic_trainer.model.pretrained_config import (
     read_stored_config,
 )
 from ciuic_trainer.model.weight_files import INDEX
-from ciuic_trainer.pretrained.model_files import read_model_files
+from ciuic_trainer.pretrained.model_files import GENERATION_CONFIG, read_model_files
 from ciuic_trainer.storage import Folder, LocalFolder
 
-GENERATION_CONFIG = "generation_config.json"
 DTYPES = {ExportDtype.BF16: "bfloat16", ExportDtype.FP16: "float16", ExportDtype.FP32: "float32"}
 _MTP_FIELDS = ("num_nextn_predict_layers", "num_mtp_layers")
 _TRAINING_ONLY_FIELDS = ("output_router_logits",)

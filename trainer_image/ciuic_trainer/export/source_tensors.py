@@ -183,8 +183,8 @@ def add_update(original: torch.Tensor, update: torch.Tensor, dtype: torch.dtype)
     rounded = exact.to(dtype)
     if (rounded - exact).norm() > MAX_ROUNDED_FRACTION * update.norm() > 0:
         warnings.warn(
-            f"Merging into {dtype} rounds away much of what the adapters have learned. For an exact result, set"
-            " training.export.format to Adapter, or export the checkpoint with --adapter or --dtype fp32.",
+            f"Merging into {dtype} rounds away much of what the adapters have learned. For an exact result, export"
+            " the checkpoint with --adapter or --dtype fp32.",
             stacklevel=1,
         )
     return rounded

@@ -27,14 +27,13 @@ import torch.distributed
 from safetensors.torch import save_file
 
 from ciuic_api.training.spec import EXPORT_PROVENANCE
-from ciuic_trainer.model.weight_files import CONFIG, INDEX, SINGLE_FILE, WeightFiles
+from ciuic_trainer.model.weight_files import ADAPTER_CONFIG, CONFIG, INDEX, SINGLE_FILE, WeightFiles
 from ciuic_trainer.storage import Folder
 
 from .description import Description, encode_json
 from .source_tensors import Entry, Tensors, Weight, list_entries
 
 MAX_FILE_BYTES = 5 * 10**9
-ADAPTER_CONFIG = "adapter_config.json"
 PROVENANCE = EXPORT_PROVENANCE
 """This file records the job, step and pretrained model of an export."""
 

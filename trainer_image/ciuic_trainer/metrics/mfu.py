@@ -12,6 +12,7 @@ import torch
 
 from ciuic_trainer.engine.adapter import full_shape
 from ciuic_trainer.engine.device import Device
+from ciuic_trainer.model.parts import count_quantized_weights
 
 STATM_PATH = Path("/proc/self/statm")
 PEAK_FLOPS = {
@@ -62,7 +63,7 @@ def count_flops_per_token(model: Any) -> float:
     Attention scores are left out, because they depend on the lengths of the packed documents.
     """
     active_experts = getattr(model.config.get_text_config(), "num_experts_per_tok", None)
-    flops = 0
+    flops = 4 * count_quantized_weights(model)
     for name, module in model.named_modules():
         if isinstance(module, torch.nn.Embedding):
             continue

@@ -117,6 +117,6 @@ def _import_tracker(name: str) -> Any:
         return importlib.import_module(name)
     except ImportError as error:
         raise ConfigurationError(
-            f"training.trackers needs the Python package {name}, which this image does not have ({error}); extend the"
-            f" image with `pip install {name}`, or remove the tracker"
+            f"training.trackers needs the Python package {name}, which is not installed ({error}); add it with"
+            f" `pip install {name}`, or remove the tracker"
         ) from error

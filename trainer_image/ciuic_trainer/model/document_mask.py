@@ -17,7 +17,7 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 from ciuic_api.training.model import Model
 from ciuic_trainer.data.batch import compute_position_ids
 from ciuic_trainer.engine.adapter import Engine
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError, describe_trl_command
 
 from .parts import find_compressed_attention
 
@@ -114,6 +114,6 @@ def require_isolation(engine: Engine, model: Model, end_token: int) -> None:
     field = "config.model_type is" if model.pretrained is None else "pretrained has the model_type"
     raise ConfigurationError(
         f"training.model.{field} {config.model_type!r}, a model that cannot isolate the documents packed into one"
-        " sample; choose a model that separates them by position IDs, such as llama, qwen3 or deepseek_v3, or set"
-        " training.documentMasking to false"
+        " sample; choose a model that separates them by position IDs, such as llama, qwen3 or deepseek_v3, set"
+        f" training.documentMasking to false, or {describe_trl_command('sft')}"
     )

@@ -11,6 +11,10 @@ PLAIN_LINEAR_CLASSES = frozenset({"Linear", "FalconLinear"})
 """Some routers subclass Linear with extra logic that a conversion would drop, so classes are compared by name."""
 
 
+QUANTIZED_ATTRIBUTE = "ciuic_quantized_weight"
+"""A linear layer in 4 bits has its weight in this attribute instead of in a parameter."""
+
+
 class MoeLayer(NamedTuple):
     router: Any
     """The module that selects `top_k` of its `num_experts` for each token."""
@@ -57,6 +61,14 @@ def find_decoder_linear_layers(model: Any) -> dict[str, Any]:
         for name, module in layer.named_modules(prefix=prefix)
         if type(module).__name__ in PLAIN_LINEAR_CLASSES and not ROUTERS & {*name.split(".")}
     }
+
+
+def find_quantized_layers(model: Any) -> list[Any]:
+    return [module for module in model.modules() if QUANTIZED_ATTRIBUTE in vars(module)]
+
+
+def count_quantized_weights(model: Any) -> int:
+    return sum(layer.in_features * layer.out_features for layer in find_quantized_layers(model))
 
 
 def find_compressed_attention(model: Any) -> list[Any]:

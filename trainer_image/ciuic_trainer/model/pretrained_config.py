@@ -14,12 +14,15 @@ from typing import Any
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedConfig
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING
-from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+from transformers.models.auto.modeling_auto import (
+    MODEL_FOR_CAUSAL_LM_MAPPING_NAMES,
+    MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES,
+)
 from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3Config
 
 from ciuic_api.training.compatibility import encode_sizes
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, Model
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError, describe_trl_command
 from ciuic_trainer.model.weight_files import CONFIG, FIELD
 
 ROPE_SCALARS = ("rope_theta", "partial_rotary_factor")
@@ -183,12 +186,12 @@ def load_pretrained_config(model: Model, directory: Path) -> Any:
     if config.get_text_config() is not config:
         raise ConfigurationError(
             f"{FIELD}: {model.pretrained} has the model_type {config.model_type}, whose language model is only one part"
-            " of a larger model; choose a text-only causal language model"
+            f" of a larger model; choose a text-only causal language model, or {describe_trl_command('sft')}"
         )
     if missing := [name for name in REQUIRED_CONFIG_FIELDS if not hasattr(config, name)]:
         raise ConfigurationError(
             f"{FIELD}: {model.pretrained} has the model_type {config.model_type}, whose configuration has no"
-            f" {missing[0]}; choose another model"
+            f" {missing[0]}; choose another model, or {describe_trl_command('sft')}"
         )
     _require_same_architecture(model, config)
     config = apply_overrides(
@@ -212,7 +215,12 @@ def _find_config_class(model: Model, stored: dict[str, Any], directory: Path) ->
         " model"
     )
     if "AutoModelForCausalLM" not in stored.get("auto_map", {}):
-        raise ConfigurationError(f"{problem}; choose another model")
+        remedy = "upgrade transformers"
+        if model_type in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES:
+            remedy = describe_trl_command("sft")
+        elif model_type in CONFIG_MAPPING:
+            remedy = "run a script for this kind of model with `kubectl deepseek run -- COMMAND`"
+        raise ConfigurationError(f"{problem}; choose another model, or {remedy}")
     if not model.trust_remote_code and (reason := _KNOWN_UNSUPPORTED.get(model_type)):
         raise ConfigurationError(f"{problem}, and {reason}")
     if not model.trust_remote_code:

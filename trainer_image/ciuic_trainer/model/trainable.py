@@ -17,7 +17,7 @@ Invariants
 
 import math
 import re
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any
@@ -28,9 +28,15 @@ from ciuic.tensor_digest import Segment, compute_digest
 from ciuic_api.training.spec import Lora, Training
 from ciuic_trainer.engine.adapter import full_shape, local_partition, partition_new_parameters, partition_range
 from ciuic_trainer.engine.digest import reduce_digests
-from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.errors import ConfigurationError, describe_trl_command
 
-from .parts import find_decoder_linear_layers, list_parameters_without_gradient
+from .parts import (
+    QUANTIZED_ATTRIBUTE,
+    count_quantized_weights,
+    find_decoder_linear_layers,
+    find_quantized_layers,
+    list_parameters_without_gradient,
+)
 from .pretrained import BlockSize, WeightIndex, read_tensors
 from .weight_files import WeightFiles
 
@@ -65,13 +71,17 @@ def freeze_parameters(model: Any, patterns: Sequence[str] | None) -> None:
         raise ConfigurationError("training.freeze matches every parameter, so nothing is trained; remove a pattern")
 
 
-def select_adapted_layers(model: Any, lora: Lora) -> list[str]:
-    """Return the names of the linear layers that get an adapter. Raises ConfigurationError if there are none."""
+def select_adapted_layers(model: Any, lora: Lora, continued: Sequence[str] | None = None) -> list[str]:
+    """Return the names of the linear layers that get an adapter. Raises ConfigurationError if there are none.
+
+    `continued` are the layers of the adapter that the run starts from, if it starts from one.
+    """
     layers = find_decoder_linear_layers(model)
     layers = {name: layer for name, layer in layers.items() if "experts" not in name.split(".")}
     if not layers:
         raise ConfigurationError(
             f"training.lora: the decoder layers of {model.config.model_type} have no plain linear layers; remove it"
+            f" to train all weights, or {describe_trl_command('sft')}"
         )
     field = "training.lora.targetModules"
     patterns = ["*" if pattern in _ALL_LAYERS else pattern for pattern in lora.target_modules or ("*",)]
@@ -79,7 +89,19 @@ def select_adapted_layers(model: Any, lora: Lora) -> list[str]:
     selected = [name for name, layer in layers.items() if name in targets and layer.weight.requires_grad]
     if not selected:
         raise ConfigurationError(f"{field} matches only frozen layers; change it or training.freeze")
-    return selected
+    if continued is None:
+        return selected
+    if unknown := set(continued) - layers.keys():
+        raise ConfigurationError(
+            f"training.model.pretrained has an adapter for {min(unknown):.200}, which is not a linear layer of the"
+            " decoder; check its base model, or merge it with peft's merge_and_unload and start from that"
+        )
+    if conflicts := set(continued) ^ set(selected) if lora.target_modules else set(continued) - set(selected):
+        raise ConfigurationError(
+            f"{field} or training.freeze differs from the adapter in training.model.pretrained at {min(conflicts)};"
+            " remove the field"
+        )
+    return [name for name in selected if name in continued]
 
 
 def _match_names(names: Sequence[str], patterns: Iterable[str], field: str, kind: str) -> set[str]:
@@ -97,14 +119,14 @@ def _match_names(names: Sequence[str], patterns: Iterable[str], field: str, kind
     return selected
 
 
-def plan_trainable_parameters(model: Any, training: Training) -> int:
+def plan_trainable_parameters(model: Any, training: Training, continued: Sequence[str] | None = None) -> int:
     """Return the number of parameters that a job trains in an unpartitioned model. Raises ConfigurationError."""
     freeze_indexers(model)
     freeze_parameters(model, training.freeze)
     if training.lora is None:
         return sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
-    layers = map(model.get_submodule, select_adapted_layers(model, training.lora))
-    return sum(training.lora.rank * (layer.in_features + layer.out_features) for layer in layers)
+    layers = map(model.get_submodule, select_adapted_layers(model, training.lora, continued))
+    return sum(training.lora.get_rank() * (layer.in_features + layer.out_features) for layer in layers)
 
 
 def build_peft_config(lora: Lora, layers: Sequence[str]) -> Any:
@@ -113,20 +135,27 @@ def build_peft_config(lora: Lora, layers: Sequence[str]) -> Any:
 
     return LoraConfig(
         task_type="CAUSAL_LM",
-        r=lora.rank,
+        r=lora.get_rank(),
         lora_alpha=lora.get_alpha(),
         lora_dropout=lora.dropout,
         target_modules=list(layers),
     )
 
 
-def add_adapters(model: Any, lora: Lora, layers: Sequence[str], seed: int) -> None:
-    """Add partitioned adapters to the named layers of a partitioned model, and freeze all its other parameters."""
+def add_adapters(
+    model: Any, lora: Lora, layers: Sequence[str], seed: int, load: Callable[[Any], None] | None = None
+) -> None:
+    """Add partitioned adapters to the named layers of a partitioned model, and freeze all its other parameters.
+
+    `load` receives the model, and replaces the initial values of the adapters.
+    """
     from peft import inject_adapter_in_model
 
     with torch.random.fork_rng(devices=()):
         torch.default_generator.manual_seed(seed)
         inject_adapter_in_model(build_peft_config(lora, layers), model)
+    if load is not None:
+        load(model)
     partition_new_parameters(model)
     for layer in map(model.get_submodule, layers):
         layer.forward = partial(_run_adapted_layer, layer)
@@ -159,7 +188,8 @@ def name_adapter_parameters(layer: str) -> tuple[str, str]:
 
 def count_parameters(model: Any) -> tuple[int, int]:
     """Return the parameters of a partitioned model without its adapters, and the number of trained parameters."""
-    total = trained = 0
+    total = count_quantized_weights(model)
+    trained = 0
     for name, parameter in model.named_parameters():
         elements = math.prod(full_shape(parameter))
         if find_adapted_layer(name) is None:
@@ -170,19 +200,29 @@ def count_parameters(model: Any) -> tuple[int, int]:
 
 
 def compute_frozen_digest(model: Any, device: torch.device) -> str | None:
-    """Return the dtype and digest of the frozen weights, or None if there are none. All ranks must call this."""
+    """Return the dtype and digest of the frozen weights, or None if there are none. All ranks must call this.
+
+    Quantized weights count with their original values.
+    """
     frozen = {name: parameter for name, parameter in model.named_parameters() if not parameter.requires_grad}
     if not frozen:
         return None
-    digest = 0
+    digest = sum(getattr(layer, QUANTIZED_ATTRIBUTE).digest for layer in find_quantized_layers(model))
     for name, parameter in frozen.items():
         start, length = partition_range(parameter)
         original_name = name.replace(".base_layer.", ".")  # peft moves the layers that it wraps.
-        for offset in range(0, length, _DIGEST_ELEMENTS):
-            values = local_partition(parameter)[offset : min(offset + _DIGEST_ELEMENTS, length)].float()
-            digest += compute_digest(values, [Segment(original_name, 0, start + offset, len(values))])
+        digest += compute_weight_digest(original_name, local_partition(parameter)[:length], start)
     total = reduce_digests({"frozen": digest % 2**64}, device)["frozen"]
     return f"{str(next(iter(frozen.values())).dtype).removeprefix('torch.')}:{total:016x}"
+
+
+def compute_weight_digest(name: str, values: torch.Tensor, start: int) -> int:
+    """Return the digest of the flat `values`, which begin at the index `start` of the weight with this name."""
+    digest = 0
+    for offset in range(0, len(values), _DIGEST_ELEMENTS):
+        piece = values[offset : offset + _DIGEST_ELEMENTS].float()
+        digest += compute_digest(piece, [Segment(name, 0, start + offset, len(piece))])
+    return digest
 
 
 def compute_source_digest(model: Any, files: WeightFiles, block: BlockSize | None, trained: Set[str], like: str) -> str:
@@ -201,7 +241,7 @@ def compute_source_digest(model: Any, files: WeightFiles, block: BlockSize | Non
         for start in range(0, elements, _DIGEST_ELEMENTS):
             values = torch.empty(min(_DIGEST_ELEMENTS, elements - start), dtype=getattr(torch, dtype_name))
             read_tensors(files, list(index.plan_reads(parts, start, values)))
-            digest += compute_digest(values.float(), [Segment(name, 0, start, len(values))])
+            digest += compute_weight_digest(name, values, start)
     return f"{dtype_name}:{digest % 2**64:016x}"
 
 
@@ -218,6 +258,6 @@ def verify_frozen_digest(saved: str | None, current: str | None, source: str | N
         raise ConfigurationError(
             f"training.model.pretrained: the weights in {source} have changed since the checkpoint was written"
             f" ({saved}, now {current}), and the checkpoint has only the trained parameters;"
-            " restore the files, or start again with another checkpoint.run"
+            " restore the files, or start a run with another name"
         )
     return True

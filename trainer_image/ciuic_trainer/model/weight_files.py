@@ -17,6 +17,8 @@ FIELD = "training.model.pretrained"
 CONFIG = "config.json"
 INDEX = "model.safetensors.index.json"
 SINGLE_FILE = "model.safetensors"
+ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_FILE = "adapter_model.safetensors"
 LENGTH_BYTES = 8
 """A safetensors file starts with its header length, encoded in this many bytes."""
 BATCH_BYTES = 32 * 1024**2

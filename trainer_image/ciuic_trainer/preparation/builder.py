@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 
 from ciuic.system.cgroup_cpu import count_usable_cpus
+from ciuic_api.data_files import TOKEN_SUFFIXES, split_suffixes
 from ciuic_api.training.spec import Columns, OnInvalid, PromptFormat
 from ciuic_trainer.data.dataset import (
     DTYPE,
@@ -34,7 +35,7 @@ from .conversation import InvalidRecordError
 from .encoder import Encoder
 from .examples import Example, format_columns, is_record, parse_example
 from .omissions import Omissions
-from .raw_files import TOKEN_SUFFIXES, RawFile, split_suffixes
+from .raw_files import RawFile
 from .readers import OnRead, read_records, read_token_documents
 
 RECORD_INDEX = "records.bin"
@@ -183,7 +184,7 @@ def read_examples(
         if omissions.unused_columns:
             unused = f" The unused columns are {format_columns(omissions.unused_columns)}."
         raise ConfigurationError(
-            f"No record of {files[0].name} has the column {name!r}, which training.data.columns or --columns names as"
+            f"No record of {files[0].name} has the column {name!r}, which training.data.columns names as"
             f" `{purpose}`.{unused} Correct the name, or add the column to one record; its value may be null."
         )
 

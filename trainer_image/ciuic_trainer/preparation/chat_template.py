@@ -45,7 +45,7 @@ _TRAILING_TAGS = re.compile(r"(?:<think>\s*</think>|<think>|</think>)\s*\Z")
 _LEADING_TAGS = re.compile(r"\A(?:<think>\s*</think>|<think>|</think>)\s*")
 _PROBE = "CiuicProbe"
 _QUESTION = Message(USER, "?")
-_SET_TEMPLATE = "set training.data.chatTemplate or --chat-template to a template"
+_SET_TEMPLATE = "set training.data.chatTemplate to a template"
 
 
 class _Answer(NamedTuple):
@@ -85,6 +85,12 @@ class ChatTemplate:
             if tag not in text:
                 raise InvalidRecordError(problem)
         return [self._tokenize(sample) for sample in samples]
+
+    def encode_prompt(self, history: list[Message]) -> list[int]:
+        """Return the token IDs after which the model writes the next answer. Raises InvalidRecordError."""
+        text = self._get_renderers()[0].render(history, {}, prompt=True)
+        ids: list[int] = self._tokenizer.backend_tokenizer.encode(require_unicode(text), add_special_tokens=False).ids
+        return ids
 
     @cached_property
     def answer_header(self) -> str:

@@ -78,12 +78,12 @@ class Encoder:
         if backend.token_to_id(end_token) is None:
             raise ConfigurationError(
                 f"the tokenizer in {path} has no token {end_token!r};"
-                f" specify its end-of-document token with --end-token, or as eos_token in {TOKENIZER_CONFIG}"
+                f" name its end-of-document token as eos_token in {TOKENIZER_CONFIG}"
             )
         if chat_template is not None:
             if "{" not in chat_template:
                 raise ConfigurationError(
-                    f"training.data.chatTemplate (--chat-template) is {chat_template!r:.200}, which is not a Jinja"
+                    f"training.data.chatTemplate is {chat_template!r:.200}, which is not a Jinja"
                     " template; remove it to use the model's own template, or write the template's text"
                 )
             if tokenizer is None:
@@ -131,12 +131,26 @@ class Encoder:
             raise InvalidRecordError("has no tokens to learn from; check the record and the chat template")
         return [_add_flags(ids, mask) for ids, mask in samples]
 
+    def encode_prompt(self, messages: list[dict[str, str]]) -> list[int]:
+        """Return the tokens that precede the next answer, as in training. Raises InvalidRecordError.
+
+        Without a chat format, the model continues the last message.
+        """
+        if self.chat is None or self._prompt_format is PromptFormat.PLAIN:
+            return self._encode_text(messages[-1]["content"])
+        conversation = parse_conversation({}, [*messages, {"role": "assistant", "content": "?"}])
+        return self.chat.encode_prompt(conversation.messages[:-1])
+
+    def decode(self, ids: list[int]) -> str:
+        text: str = self._backend.decode(ids, skip_special_tokens=False)
+        return text
+
     def _require_template(self) -> ChatTemplate:
         if self.chat is None:  # No record is at fault, so `onInvalid: Skip` must not apply.
             raise ConfigurationError(
                 "the records need a chat format, but the tokenizer has no chat template; set training.data.chatTemplate"
-                " (--chat-template) to a Jinja template. To train on prompts and completions without adding role"
-                " tokens, set training.data.promptFormat (--prompt-format) to Plain"
+                " to a Jinja template, or choose the Instruct or Chat version of the model. To train on prompts and"
+                " completions without adding role tokens, set training.data.promptFormat to Plain"
             )
         return self.chat
 

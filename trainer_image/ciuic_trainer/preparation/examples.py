@@ -4,10 +4,12 @@ A record has one of the standard layouts, or `training.data.columns` names its c
 a column called `solution` may hold the text to learn, or only the final result.
 """
 
+import shlex
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from ciuic_api.training.spec import Columns, PromptFormat
+from ciuic_trainer.errors import describe_trl_command
 
 from .conversation import Conversation, InvalidRecordError, decode_json, parse_conversation
 
@@ -25,7 +27,7 @@ REJECTED_COLUMNS = ("rejected", "rejected_response", "rejected_messages")
 LABEL_COLUMNS = ("label", "kto_tag")
 MEDIA_COLUMNS = ("image", "images", "videos", "audios")
 MAX_LISTED_COLUMNS = 20
-_REMEDY = "training.data.columns or --columns"
+_REMEDY = "training.data.columns (--columns of `finetune`)"
 
 
 class Text(NamedTuple):
@@ -121,7 +123,7 @@ def _refuse_preference_pair(row: _Row) -> None:
     if rejected := [name for name in REJECTED_COLUMNS if row.values.get(name)]:
         raise InvalidRecordError(
             f"is preference data, because it has {rejected[0]!r}, but the trainer does only supervised training;"
-            f" use TRL for DPO, or name the preferred answer as `response` or `messages` in {_REMEDY}"
+            f" name the preferred answer as `response` or `messages` in {_REMEDY}, or {describe_trl_command('dpo')}"
         )
 
 
@@ -130,7 +132,7 @@ def _refuse_bad_answer(row: _Row) -> None:
         if str(row.values[name]).lower() == "false" or (name == "kto_tag" and row.values[name] in (0, "0")):
             raise InvalidRecordError(
                 f"is preference data, because {name!r} marks its answer as bad, but the trainer would learn that"
-                " answer; use TRL for KTO, or remove such records"
+                f" answer; remove such records, or {describe_trl_command('kto')}"
             )
 
 
@@ -158,16 +160,26 @@ def _match_layout(record: dict[str, Any], declared: dict[str, str]) -> dict[str,
 
 def _request_columns(record: dict[str, Any]) -> InvalidRecordError:
     """List the columns of a record without a standard layout, and suggest a declaration."""
-    strings = [name for name, value in record.items() if isinstance(value, str)]
-    if len(strings) == 2:
-        suggestion = f"prompt: {strings[0]!r:.60}, response: {strings[1]!r:.60}"
-    else:
-        suggestion = "prompt: COLUMN, response: COLUMN"
+    for name, value in record.items():
+        if isinstance(value, list) and value and isinstance(value[0], dict) and _has_standard_layout(value[0]):
+            return InvalidRecordError(
+                f"has its records in a list under {name!r:.60}; make that list the whole file, or write one record on"
+                " each line"
+            )
+    strings = [name[:60] for name, value in record.items() if isinstance(value, str)]
+    prompt, response = strings if len(strings) == 2 else ("COLUMN", "COLUMN")
+    option = shlex.quote(f"prompt={prompt},response={response}")
+    field = f"prompt: {prompt!r}, response: {response!r}" if len(strings) == 2 else "prompt: COLUMN, response: COLUMN"
     return InvalidRecordError(
-        f"has the columns [{format_columns(list(record))}], which are not a standard layout; say what to learn in"
-        f" {_REMEDY}. Start from `columns: {{{suggestion}}}`, check the names, and add `reasoning: COLUMN` if there is"
-        " one. For whole texts, write `{text: COLUMN}`, and for conversations `{messages: COLUMN}`"
+        f"has the columns [{format_columns(list(record))}], which are not a standard layout; say what to learn with"
+        f" `--columns {option}` of `finetune`, or in a job file with `columns: {{{field}}}` in training.data. Check the"
+        " names, and add `reasoning` if there is such a column. For whole texts, name only `text`, and for"
+        " conversations `messages`"
     )
+
+
+def _has_standard_layout(record: dict[str, Any]) -> bool:
+    return any(record.keys() >= set(layout.values()) for layout in LAYOUTS)
 
 
 def _build_dialog(row: _Row, prompt_format: PromptFormat) -> Completion | Conversation:

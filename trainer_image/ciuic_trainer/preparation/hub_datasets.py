@@ -10,11 +10,12 @@ import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from ciuic_api.data_files import DATA_SUFFIXES, split_suffixes
 from ciuic_api.training.spec import Source
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.pretrained import hub
 
-from .raw_files import DATA_SUFFIXES, RawFile, find_local_files, split_suffixes
+from .raw_files import RawFile, find_local_files
 
 CARD = "README.md"
 DEFAULT_SPLIT = "train"

@@ -147,7 +147,7 @@ class JobData:
         if changed:
             raise ConfigurationError(
                 f"training.data.{next(iter(changed))} applies only to raw data, but {self.locations[0]} is already"
-                " tokenized; remove the field, or pass the setting to `ciuic-tokenize`"
+                " tokenized; remove the field, or name the raw files instead"
             )
 
     def _read_tokenizer(self, path: str) -> bytes:
@@ -165,7 +165,7 @@ class JobData:
             name = self._training.data.tokenizer or self._training.model.pretrained
             raise ConfigurationError(
                 f"{FIELD}: {path} was not tokenized with the tokenizer of {name};"
-                " name the raw files instead, or pass the model's directory to `ciuic-tokenize --tokenizer`"
+                " name the raw files instead, or tokenize them again with the model's tokenizer"
             )
 
     def _open_raw(self, index: int, source: Source) -> TokenFiles:
@@ -183,7 +183,7 @@ class JobData:
                 except OSError as error:
                     raise ResourceError(
                         f"{FIELD}: {path} cannot be tokenized: {error};"
-                        " check the file permissions and the pod's free disk space, or run `ciuic-tokenize` in advance"
+                        " check the file permissions and the free disk space"
                     ) from error
             torch.distributed.barrier()
         self.locations[index] = _get_store_url(msgspec.json.decode((directory / _STAMP).read_bytes(), type=_Stamp).key)
@@ -241,7 +241,7 @@ class JobData:
 
     def _tokenize(self, source: Source, files: Sequence[RawFile], directory: Path) -> None:
         if source.path == SAMPLE_DATA_PATH:
-            self._log("data: using Python's documentation as the sample text, because this is not the trainer image")
+            self._log("data: using Python's documentation as the sample text")
             write_sample_dataset(directory)
             return
         data = self._training.data
@@ -302,8 +302,7 @@ class JobData:
     def _require_tokenizer_dir(self) -> Path:
         if self._tokenizer_dir is None:
             raise ConfigurationError(
-                "raw data needs a tokenizer; set training.data.tokenizer or training.model.pretrained, or name a"
-                f" directory with the {MANIFEST} that `ciuic-tokenize` writes"
+                "raw data needs a tokenizer; set training.data.tokenizer or training.model.pretrained"
             )
         return self._tokenizer_dir
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
+from ciuic_api.data_files import TOKEN_SUFFIXES, split_suffixes
 from ciuic_trainer.data.dataset import Split
 from ciuic_trainer.errors import ConfigurationError
 
@@ -12,7 +13,7 @@ from .builder import BuildOptions, Invalid, build_dataset, read_examples, write_
 from .encoder import END_TOKEN, Encoder
 from .examples import Text
 from .omissions import Omissions
-from .raw_files import TOKEN_SUFFIXES, RawFile, find_local_files, split_suffixes
+from .raw_files import RawFile, find_local_files
 from .readers import OnRead
 
 DEFAULT_VOCABULARY = 1024

@@ -1,29 +1,18 @@
 """Finds the raw data files that a path names, in the pod or in S3, and opens them as binary streams."""
 
-import glob
 import io
-import re
 from collections.abc import Callable
 from fnmatch import fnmatchcase
 from functools import partial
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from ciuic.ipc.rank_env import RankEnv
+from ciuic_api.data_files import DATA_SUFFIXES, WILDCARD, drop_secondary_files, is_data_file, list_data_files
 from ciuic_trainer.errors import ConfigurationError, MissingInputError
 from ciuic_trainer.storage import S3_SCHEME, ObjectRange, RemoteFolder, open_remote_folder
 
-COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".zstd": "zstd"}
-JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
-TOKEN_SUFFIXES = (".bin", ".npy")
-SECONDARY_SUFFIXES = (".arrow", ".csv", ".tsv")
-"""In a directory, these files count only if there are no others. They are often metadata."""
-DATASET_METADATA = ("dataset_info.json", "dataset_dict.json", "state.json")
-"""The datasets library writes these beside the data."""
-TABLE_SUFFIXES = (".parquet", *SECONDARY_SUFFIXES)
-DATA_SUFFIXES = (*JSON_SUFFIXES, *TABLE_SUFFIXES, ".txt", *TOKEN_SUFFIXES)
 REMOTE_BLOCK_BYTES = 16 * 1024**2
-_WILDCARD = re.compile(r"[*?\[]")
 
 
 class RawFile(NamedTuple):
@@ -36,35 +25,16 @@ class RawFile(NamedTuple):
     local_path: Path | None = None
 
 
-def split_suffixes(name: str) -> tuple[str, str | None]:
-    """Return the suffix that gives a file's format, and the name of its compression codec if it has one."""
-    path = PurePosixPath(name.lower())
-    codec = COMPRESSIONS.get(path.suffix)
-    if codec:
-        path = path.with_suffix("")
-    return path.suffix, codec
-
-
 def find_local_files(path: str) -> list[RawFile]:
     """List a file, the data files below a directory, or the files that match a pattern. Raises ConfigurationError."""
     try:
-        if Path(path).is_dir():
-            files = [file for file in Path(path).rglob("*") if _is_data_file(str(file.relative_to(path)))]
-        elif _WILDCARD.search(path) and not Path(path).exists():
-            files = [Path(name) for name in glob.glob(path, recursive=True)]  # noqa: PTH207 - the pattern is absolute
-        else:
-            files = [Path(path)]
-        stats = {name: Path(name).stat() for name in sorted(str(file) for file in files if not file.is_dir())}
+        stats = {name: Path(name).stat() for name in list_data_files(path)}
     except OSError as error:
-        raise ConfigurationError(
-            f"{error.filename} cannot be read: {error.strerror}; correct the path, or mount the volume that has it"
-        ) from error
+        raise ConfigurationError(f"{error.filename} cannot be read: {error.strerror}; correct the path") from error
     found = [
         RawFile(name, stat.st_size, str(stat.st_mtime_ns), partial(_open_local, name), Path(name))
         for name, stat in stats.items()
     ]
-    if Path(path).is_dir():
-        found = _drop_secondary_files(found)
     return _require_files(path, found)
 
 
@@ -77,25 +47,16 @@ def find_remote_files(url: str, env: RankEnv) -> list[RawFile]:
     bucket_name, _, pattern = url.removeprefix(S3_SCHEME).partition("/")
     bucket = open_remote_folder(S3_SCHEME + bucket_name, env, url)
     found = []
-    for entry in bucket.list_objects(_WILDCARD.split(pattern)[0]):
+    for entry in bucket.list_objects(WILDCARD.split(pattern)[0]):
         name = f"{bucket.url}/{entry.key}"
         matches = name == url or (fnmatchcase(name, url) and ("**" in url or name.count("/") == url.count("/")))
-        if matches or (name.startswith(f"{url}/") and _is_data_file(name.removeprefix(f"{url}/"))):
+        if matches or (name.startswith(f"{url}/") and is_data_file(name.removeprefix(f"{url}/"))):
             opener = partial(_open_remote, bucket, entry.key, entry.size_bytes)
             found.append(RawFile(name, entry.size_bytes, entry.etag, opener))
-    if not _WILDCARD.search(url):
-        found = _drop_secondary_files(found)
+    if not WILDCARD.search(url):
+        kept = set(drop_secondary_files([file.name for file in found]))
+        found = [file for file in found if file.name in kept]
     return _require_files(url, found)
-
-
-def _is_data_file(relative_path: str) -> bool:
-    is_hidden = any(part.startswith((".", "_")) for part in relative_path.split("/"))
-    is_metadata = Path(relative_path).name in DATASET_METADATA
-    return not is_hidden and not is_metadata and split_suffixes(relative_path)[0] in DATA_SUFFIXES
-
-
-def _drop_secondary_files(files: list[RawFile]) -> list[RawFile]:
-    return [file for file in files if split_suffixes(file.name)[0] not in SECONDARY_SUFFIXES] or files
 
 
 def _require_files(path: str, files: list[RawFile]) -> list[RawFile]:

@@ -17,11 +17,12 @@ from typing import IO, Any, NamedTuple
 import numpy as np
 import pyarrow
 
+from ciuic_api.data_files import JSON_SUFFIXES, TABLE_SUFFIXES, split_suffixes
 from ciuic_trainer.data.dataset import Tokens
 from ciuic_trainer.errors import LFS_POINTER, ConfigurationError, LfsPointerError
 
 from .conversation import InvalidRecordError
-from .raw_files import JSON_SUFFIXES, TABLE_SUFFIXES, RawFile, split_suffixes
+from .raw_files import RawFile
 
 OnRead = Callable[[int], object]
 """Receives the number of stored bytes that were read since the previous call."""
@@ -160,7 +161,7 @@ def _read_table(file: RawFile, on_read: OnRead) -> Iterator[Record]:
                     on_read(0)
         except ImportError as error:
             raise ConfigurationError(
-                f"{file.name} needs a decoder that the image lacks ({error});"
+                f"{file.name} needs a decoder that is not installed ({error});"
                 " remove its columns with images, audio or video"
             ) from error
         except UnicodeDecodeError as error:

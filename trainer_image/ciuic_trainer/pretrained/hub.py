@@ -4,11 +4,12 @@ cache.
 Names that start with `modelscope://` are passed on to `modelscope.py`.
 """
 
+import functools
 import glob
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +20,10 @@ from tqdm import tqdm
 from ciuic_api.training.model import MODELSCOPE_SCHEME
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_trainer.errors import ResourceError
-from ciuic_trainer.model.weight_files import FIELD
+from ciuic_trainer.model.weight_files import ADAPTER_CONFIG, CONFIG, FIELD
 
 from . import modelscope
+from .download_monitor import monitor_download, remove_orphans
 from .model_files import CHAT_TEMPLATES_PATTERN, IGNORED_PATTERNS, PATTERNS
 
 DATASET_FIELD = "dataset ID"
@@ -39,14 +41,32 @@ def download_model_files(
     No request is sent if `revision` is a commit whose files are in the cache.
     """
     directory = _download(model_id, revision, PATTERNS, IGNORED_PATTERNS, on_progress, field)
-    return _download(model_id, directory.name, [CHAT_TEMPLATES_PATTERN, "config.json"], (), on_progress, field)
+    return _download(model_id, directory.name, [CHAT_TEMPLATES_PATTERN, CONFIG, ADAPTER_CONFIG], (), on_progress, field)
 
 
-def download_weights(model_id: str, commit: str, names: Sequence[str], on_progress: Callable[[], object]) -> Path:
-    """Download weight files and return their directory. Processes that share a cache download each file only once."""
-    return _download(model_id, commit, names, (), on_progress)
+def download_weights(model_id: str, directory: Path, names: Sequence[str], on_progress: Callable[[], object]) -> None:
+    """Add weight files to the directory from `download_model_files`. Processes that share it download each only
+    once."""
+    if missing_bytes := count_missing_bytes(model_id, directory, names):
+        with monitor_download(model_id, directory, names, missing_bytes):
+            _download(model_id, directory.name, names, (), on_progress)
 
 
+def count_missing_bytes(model_id: str, directory: Path, names: Sequence[str]) -> int:
+    """Return the size of the download that completes some files. No request is sent if all of them are there."""
+    missing = [name for name in names if not (directory / name).is_file()]
+    if not missing:
+        return 0
+    remove_orphans(directory)
+    sizes = list_file_sizes(model_id, directory.name)
+    missing_bytes = sum(sizes.get(name, 0) for name in missing)
+    for name in missing:
+        with suppress(OSError):  # Only the client of ModelScope continues a file, and it does so under this name.
+            missing_bytes -= (directory / f"{name}.incomplete").stat().st_size - 1
+    return missing_bytes
+
+
+@functools.cache
 def list_file_sizes(model_id: str, commit: str) -> dict[str, int]:
     """Return the size in bytes of each file of a model. Raises ConfigurationError."""
     if model_id.startswith(MODELSCOPE_SCHEME):
@@ -73,9 +93,15 @@ def download_dataset_files(
     dataset_id: str, commit: str, names: Sequence[str], on_progress: Callable[[], object]
 ) -> Path:
     """Download files of a dataset and return their directory. Raises ConfigurationError."""
-    return _download(
-        dataset_id, commit, [glob.escape(name) for name in names], (), on_progress, DATASET_FIELD, "dataset"
-    )
+    if dataset_id.startswith(MODELSCOPE_SCHEME):
+        directory = modelscope.get_directory(dataset_id, "dataset", commit)
+    else:
+        cache = _choose_cache_directory() or Path(constants.HF_HUB_CACHE)
+        directory = cache / f"datasets--{dataset_id.replace('/', '--')}" / "snapshots" / commit
+    remove_orphans(directory)
+    patterns = [glob.escape(name) for name in names]
+    with monitor_download(dataset_id, directory, names, None):
+        return _download(dataset_id, commit, patterns, (), on_progress, DATASET_FIELD, "dataset")
 
 
 def _download(
@@ -124,8 +150,7 @@ def _explain_errors(model_id: str, kind: str, revision: str | None, field: str) 
         yield endpoint
     except GatedRepoError as error:
         raise ResourceError(
-            f"{field}: access to {model_id} is restricted;"
-            " accept its license, and set HF_TOKEN (in a cluster, from a Secret in spec.env)"
+            f"{field}: access to {model_id} is restricted; accept its license, and set the variable HF_TOKEN"
         ) from error
     except RepositoryNotFoundError as error:
         raise ResourceError(
@@ -145,7 +170,7 @@ def _explain_errors(model_id: str, kind: str, revision: str | None, field: str) 
             remedy = "if the server or a proxy has a private CA, set SSL_CERT_FILE to a file with its certificate"
         raise ResourceError(
             f"{field}: cannot download {model_id} from {endpoint}: {cause}; {remedy},"
-            f" or copy the {kind} to a volume or S3"
+            f" or name a copy of the {kind} in a directory or in S3"
         ) from error
 
 

@@ -73,7 +73,7 @@ def download_files(
             pass
 
     commit, files = list_files(name, kind, revision, field)
-    directory = _get_directory(name, kind, commit)
+    directory = get_directory(name, kind, commit)
     with _connect(name, kind, commit, field) as api:
         directory.mkdir(parents=True, exist_ok=True)
         for path, file in files.items():
@@ -155,8 +155,7 @@ def _connect(name: str, kind: str, revision: str, field: str) -> Iterator[Any]:
         yield HubApi(config)
     except (AuthenticationError, PermissionDeniedError) as error:
         raise ResourceError(
-            f"{field}: access to {name} is restricted;"
-            " request access, and set MODELSCOPE_API_TOKEN (in a cluster, from a Secret in spec.env)"
+            f"{field}: access to {name} is restricted; request access, and set the variable MODELSCOPE_API_TOKEN"
         ) from error
     except NotExistError as error:
         raise ResourceError(
@@ -166,17 +165,18 @@ def _connect(name: str, kind: str, revision: str, field: str) -> Iterator[Any]:
     except Exception as error:  # The HTTP client raises its own error types.
         raise ResourceError(
             f"{field}: cannot download {name} from {config.endpoint}: {' '.join(str(error).split())}; check the network"
-            f" and the free disk space, set MODELSCOPE_ENDPOINT to a mirror, or copy the {kind} to a volume or S3"
+            f" and the free disk space, set MODELSCOPE_ENDPOINT to a mirror, or name a copy of the {kind} in a"
+            " directory or in S3"
         ) from error
 
 
-def _get_directory(name: str, kind: str, revision: str) -> Path:
+def get_directory(name: str, kind: str, revision: str) -> Path:
     repository = name.removeprefix(MODELSCOPE_SCHEME).replace("/", "--")
     return _choose_cache_directory() / f"{kind}s" / repository / "snapshots" / quote(revision, safe="")
 
 
 def _get_listing_path(name: str, kind: str, revision: str) -> Path:
-    directory = _get_directory(name, kind, revision)
+    directory = get_directory(name, kind, revision)
     return directory.parent.parent / "listings" / f"{directory.name}.json"
 
 

@@ -5,7 +5,6 @@ large model. Each pod therefore downloads some of the files, and sends the other
 group.
 """
 
-import shutil
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
@@ -14,13 +13,14 @@ import torch.distributed
 
 from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
+from ciuic_api.training.model import MODELSCOPE_SCHEME
+from ciuic_trainer.disk_space import DiskNeed, describe_shortage
 from ciuic_trainer.errors import ResourceError
 from ciuic_trainer.model.weight_files import (
     BATCH_BYTES,
     FIELD,
     LocalWeightFiles,
     WeightFiles,
-    list_weight_files,
     split_batches,
 )
 from ciuic_trainer.storage import ObjectRange
@@ -31,42 +31,33 @@ ROUND_BYTES = 1024**3
 """The size of the batches of all ranks together, because one pod may have to send all of them."""
 
 
-def open_hub_weights(model_id: str, directory: Path, env: RankEnv) -> WeightFiles:
+def open_hub_weights(model_id: str, directory: Path, names: list[str], env: RankEnv) -> WeightFiles:
     """Download this pod's share of the weights into the model's `directory`. All ranks must call this.
 
     Raises ConfigurationError.
     """
+    if env.local_rank == 0 and (shortage := describe_shortage([plan_download(model_id, directory, names, env)])):
+        raise ResourceError(shortage)
+    torch.distributed.barrier()  # The downloads of other ranks would lower the free space during the check.
 
-    def download(names: list[str]) -> WeightFiles:
-        if names and env.local_rank == 0:
-            require_disk_space(model_id, directory, names)
-        if names:
-            hub.download_weights(model_id, directory.name, names, progress.heartbeat)
-        return LocalWeightFiles(model_id, directory, names)
+    def download(own_names: list[str]) -> WeightFiles:
+        hub.download_weights(model_id, directory, own_names, progress.heartbeat)
+        return LocalWeightFiles(model_id, directory, own_names)
 
-    names = list_weight_files(directory)
     if env.world_size == env.local_world_size:
         return download(names)
     return SharedWeightFiles(model_id, names, env, download)
 
 
-def require_disk_space(model_id: str, directory: Path, names: Sequence[str]) -> None:
-    """Raise ConfigurationError if the files that are not in `directory` yet do not fit on its disk."""
-    if all((directory / name).is_file() for name in names):
-        return
-    sizes = hub.list_file_sizes(model_id, directory.name)
-    # Other ranks may be downloading. Whatever they write after this line only lowers the need.
-    free_bytes = shutil.disk_usage(directory).free
-    try:
-        received_bytes = sum(file.stat().st_size for file in directory.parent.parent.rglob("*.incomplete"))
-    except FileNotFoundError:
-        return
-    needed_bytes = sum(sizes.get(name, 0) for name in names if not (directory / name).is_file()) - received_bytes
-    if needed_bytes > free_bytes:
-        raise ResourceError(
-            f"{FIELD}: this pod must download {needed_bytes / 1e9:,.1f} GB of {model_id}, but {directory} has only"
-            f" {free_bytes / 1e9:,.1f} GB free; set spec.cache to a larger disk, or copy the model to a volume or S3"
-        )
+def plan_download(model_id: str, directory: Path, names: Sequence[str], env: RankEnv) -> DiskNeed:
+    """Return the room that this pod's share of the weights still needs. Raises ConfigurationError."""
+    own_names = names[env.rank // env.local_world_size :: env.world_size // env.local_world_size]
+    remedy = "set spec.cache to a larger disk, or copy the model to a volume or S3"
+    if env.is_local:
+        variable = "MODELSCOPE_CACHE" if model_id.startswith(MODELSCOPE_SCHEME) else "HF_HOME"
+        remedy = f"download to a larger disk with `export {variable}=DIRECTORY`"
+    missing_bytes = hub.count_missing_bytes(model_id, directory, own_names)
+    return DiskNeed(directory.parents[2], missing_bytes, f"the weights of {model_id}", remedy)
 
 
 class SharedWeightFiles:

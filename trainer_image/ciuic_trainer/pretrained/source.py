@@ -3,11 +3,13 @@
 The model's configuration then fills in `training.model`, which allows the checks that need the architecture.
 """
 
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Container
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed
@@ -17,23 +19,36 @@ from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, SIZES, Model, TransformersConfig
 from ciuic_api.training.spec import Training
+from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.build import build_transformers_config
-from ciuic_trainer.model.parts import find_experts
+from ciuic_trainer.model.parts import find_decoder_linear_layers, find_experts
+from ciuic_trainer.model.precision import select_layers
 from ciuic_trainer.model.pretrained import BlockSize
 from ciuic_trainer.model.pretrained_config import load_pretrained_config, read_stored_config
 from ciuic_trainer.model.trainable import plan_trainable_parameters
-from ciuic_trainer.model.weight_files import FIELD, LocalWeightFiles, RemoteWeightFiles, WeightFiles, list_weight_files
+from ciuic_trainer.model.weight_files import (
+    ADAPTER_CONFIG,
+    CONFIG,
+    FIELD,
+    INDEX,
+    SINGLE_FILE,
+    LocalWeightFiles,
+    RemoteWeightFiles,
+    WeightFiles,
+    list_weight_files,
+)
 from ciuic_trainer.pretrained import hub
+from ciuic_trainer.pretrained.adapter import Adapter, read_adapter
 from ciuic_trainer.pretrained.model_files import compute_revision, copy_model_files
 from ciuic_trainer.pretrained.shared_download import open_hub_weights
-from ciuic_trainer.storage import S3_SCHEME, open_remote_folder
+from ciuic_trainer.storage import S3_SCHEME, LocalFolder, RemoteFolder, open_remote_folder
 
 
 @dataclass(frozen=True)
 class Pretrained:
     spec: Model
-    """`training.model` as the user wrote it, before the sizes were filled in."""
+    """`training.model` before the sizes were filled in."""
     directory: Path
     """The local directory with config.json, the tokenizer and the chat template. It may lack the weights."""
     revision: str
@@ -41,6 +56,14 @@ class Pretrained:
     open_weights: Callable[[], WeightFiles]
     """Makes the weights readable, which may involve a download. A run that resumes needs them only if some are
     frozen."""
+    adapter: Adapter | None = None
+    """The adapter that `training.model.pretrained` names. The other attributes then describe its base model."""
+    snapshot: Path | None = None
+    """The model's directory in the cache of its hub, if it is from one."""
+
+    def describe(self) -> str:
+        base = f"{self.spec.pretrained}, revision {self.revision}"
+        return f"the adapter {self.adapter.name} for {base}" if self.adapter else base
 
     def read_block_size(self) -> BlockSize | None:
         """Return the FP8 block size, or None for unquantized weights.
@@ -60,22 +83,106 @@ class Pretrained:
         )
 
 
-def open_pretrained(model: Model, env: RankEnv, saved_revision: str | None) -> Pretrained:
-    """Fetch the small files of the pretrained model. All ranks must call this. Raises ConfigurationError.
+class _Location(NamedTuple):
+    """The files of a model or of an adapter."""
 
-    `saved_revision` comes from the checkpoint that the run resumes from, and takes precedence over `model.revision`.
-    """
-    assert model.pretrained is not None
-    name = model.pretrained.rstrip("/")
-    if hub.is_model_id(name):
-        return _open_from_hub(model, name, env, saved_revision)
-    if not name.startswith(S3_SCHEME):
-        revision = compute_revision(name, Path(name), saved_revision)
-        return Pretrained(model, Path(name), revision, lambda: LocalWeightFiles(name, Path(name)))
-    folder = open_remote_folder(name, env, FIELD)
-    directory = copy_model_files(folder, env.attempt_dir / f"pretrained-{env.rank}")
-    revision = compute_revision(name, directory, saved_revision)
-    return Pretrained(model, directory, revision, lambda: RemoteWeightFiles(folder, list_weight_files(directory)))
+    directory: Path
+    revision: str
+    is_adapter: bool
+    open_files: Callable[[list[str]], WeightFiles]
+
+
+class ModelReader:
+    """Opens pretrained models in a single process. Its methods raise ConfigurationError."""
+
+    def __init__(self, scratch_dir: Path, open_remote: Callable[[str], RemoteFolder]) -> None:
+        self._scratch_dir = scratch_dir
+        self._open_remote = open_remote
+
+    def open(self, model: Model, saved: RunMetadata | None = None) -> Pretrained:
+        """Fetch the small files. The revisions in `saved`, from a checkpoint, take precedence over `model.revision`."""
+        assert model.pretrained is not None
+        name = model.pretrained.rstrip("/")
+        base_revision = saved.pretrained_revision if saved else None
+        adapter_revision = saved.adapter_revision if saved else None
+        location = self._locate(name, model.revision, adapter_revision or base_revision)
+        directory = location.directory
+        adapter = None
+        if location.is_adapter:
+            adapter = read_adapter(name, directory, location.revision, location.open_files)
+            name = adapter.base_model
+            model = model.model_copy(update={"pretrained": name, "revision": adapter.base_revision})
+            location = self._locate_base(adapter, base_revision)
+            directory = adapter.combine_model_files(location.directory, self._scratch_dir / "combined")
+        snapshot = location.directory if hub.is_model_id(name) else None
+        return Pretrained(
+            model,
+            directory,
+            location.revision,
+            lambda: location.open_files(list_weight_files(directory)),
+            adapter,
+            snapshot,
+        )
+
+    def _locate_base(self, adapter: Adapter, saved_revision: str | None) -> _Location:
+        try:
+            return self._locate(adapter.base_model, adapter.base_revision, saved_revision)
+        except ConfigurationError as error:
+            raise ConfigurationError(
+                f"{error}. The adapter names this model as base_model_name_or_path in {adapter.name}/{ADAPTER_CONFIG}"
+            ) from error
+
+    def _locate(self, name: str, revision: str | None, saved_revision: str | None) -> _Location:
+        if hub.is_model_id(name):
+            commit = self._resolve_commit(name, saved_revision or revision)
+            directory = hub.download_model_files(name, commit, progress.heartbeat)
+            may_be_either = all((directory / file).is_file() for file in (CONFIG, ADAPTER_CONFIG))
+            files = hub.list_file_sizes(name, commit) if may_be_either else LocalFolder(directory).list_files()
+            return _Location(directory, commit, _is_adapter(files), partial(self._open_hub_files, name, directory))
+        open_files: Callable[[list[str]], WeightFiles]
+        if name.startswith(S3_SCHEME):
+            folder = self._open_remote(name)
+            directory = copy_model_files(folder, Path(tempfile.mkdtemp(dir=self._scratch_dir)))
+            if is_adapter := _is_adapter(folder.list_files()):
+                (directory / ADAPTER_CONFIG).write_bytes(folder.read([ADAPTER_CONFIG])[0])
+            open_files = partial(RemoteWeightFiles, folder)
+        else:
+            directory = Path(name)
+            is_adapter = _is_adapter(LocalFolder(directory).list_files())
+            open_files = partial(LocalWeightFiles, name, directory)
+        config_file = directory / (ADAPTER_CONFIG if is_adapter else CONFIG)
+        return _Location(directory, compute_revision(name, config_file, saved_revision), is_adapter, open_files)
+
+    def _resolve_commit(self, model_id: str, revision: str | None) -> str:
+        return hub.download_model_files(model_id, revision, progress.heartbeat).name
+
+    def _open_hub_files(self, model_id: str, directory: Path, names: list[str]) -> WeightFiles:
+        hub.download_weights(model_id, directory, names, progress.heartbeat)
+        return LocalWeightFiles(model_id, directory, names)
+
+
+class RankModelReader(ModelReader):
+    """Opens pretrained models in a job. All ranks must call its methods together."""
+
+    def __init__(self, env: RankEnv) -> None:
+        scratch_dir = env.attempt_dir / f"pretrained-{env.rank}"
+        scratch_dir.mkdir(parents=True, exist_ok=True)
+        super().__init__(scratch_dir, partial(open_remote_folder, env=env, field=FIELD))
+        self._env = env
+
+    def _resolve_commit(self, model_id: str, revision: str | None) -> str:
+        # Only rank 0 resolves the branch, because it could move between the requests of two ranks.
+        commits = [super()._resolve_commit(model_id, revision) if self._env.rank == 0 else ""]
+        torch.distributed.broadcast_object_list(commits)
+        return commits[0]
+
+    def _open_hub_files(self, model_id: str, directory: Path, names: list[str]) -> WeightFiles:
+        return open_hub_weights(model_id, directory, names, self._env)
+
+
+def _is_adapter(files: Container[str]) -> bool:
+    """Some trainers save a config.json beside an adapter, or leave the adapter's configuration in a merged model."""
+    return ADAPTER_CONFIG in files and INDEX not in files and SINGLE_FILE not in files
 
 
 def open_tokenizer(name: str, env: RankEnv) -> Path:
@@ -86,17 +193,6 @@ def open_tokenizer(name: str, env: RankEnv) -> Path:
     if not hub.is_model_id(name):
         return Path(name)
     return hub.download_model_files(name, None, progress.heartbeat, field)
-
-
-def _open_from_hub(model: Model, model_id: str, env: RankEnv, saved_revision: str | None) -> Pretrained:
-    # Only rank 0 resolves the branch, because it could move between the requests of two ranks.
-    commits = [""]
-    if env.rank == 0:
-        commits = [hub.download_model_files(model_id, saved_revision or model.revision, progress.heartbeat).name]
-    torch.distributed.broadcast_object_list(commits)
-    (commit,) = commits
-    directory = hub.download_model_files(model_id, commit, progress.heartbeat)
-    return Pretrained(model, directory, commit, lambda: open_hub_weights(model_id, directory, env))
 
 
 MAX_PEAK_LEARNING_RATE = 0.002
@@ -119,8 +215,13 @@ def resolve_model(training: Training, pretrained: Pretrained) -> Training:
     model = _describe_deepseek(spec, config, parameters) or _describe_other(spec, config, parameters)
     _check_settings(training, model, built)
     updates: dict[str, Any] = {"model": model}
+    if (adapter := pretrained.adapter) is not None:
+        training = training.model_copy(update={"lora": adapter.complete_settings(training.lora)})
     if training.lora or training.freeze:
-        updates["model"] = model.with_counts(parameters, plan_trainable_parameters(built, training))
+        trainable = plan_trainable_parameters(built, training, adapter.layers if adapter else None)
+        updates["model"] = model.with_counts(parameters, trainable)
+    if training.is_quantized:
+        _check_quantized_layers(training, built)
     if training.aux_loss_coefficient is None and spec.preset is None and config.model_type in MODEL_TYPES.values():
         updates["aux_loss_coefficient"] = getattr(config, "aux_loss_alpha", None) or 0.0
     return training.model_copy(update=updates)
@@ -180,6 +281,15 @@ def _check_settings(training: Training, model: Model, built: Any) -> None:
                 f" {model.pretrained}; change it"
             )
     _check_learning_rate(training, model)
+
+
+def _check_quantized_layers(training: Training, built: Any) -> None:
+    in_fp32, _ = select_layers(built, training.linear_precision)
+    if conflicts := in_fp32 & find_decoder_linear_layers(built).keys():
+        raise ConfigurationError(
+            f"training.linearPrecision.fp32 matches {min(conflicts)}, which training.lora.quantize holds in 4 bits;"
+            " remove one of them"
+        )
 
 
 def _check_learning_rate(training: Training, model: Model) -> None:

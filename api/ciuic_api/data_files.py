@@ -1,0 +1,47 @@
+"""Decides which files a path of raw training data names. The trainer reads them, and the client compares them."""
+
+import glob
+import re
+from collections.abc import Collection
+from pathlib import Path, PurePosixPath
+
+COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".zstd": "zstd"}
+JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
+TOKEN_SUFFIXES = (".bin", ".npy")
+SECONDARY_SUFFIXES = (".arrow", ".csv", ".tsv")
+"""In a directory, these files count only if there are no others. They are often metadata."""
+DATASET_METADATA = ("dataset_info.json", "dataset_dict.json", "state.json")
+"""The datasets library writes these beside the data."""
+TABLE_SUFFIXES = (".parquet", *SECONDARY_SUFFIXES)
+DATA_SUFFIXES = (*JSON_SUFFIXES, *TABLE_SUFFIXES, ".txt", *TOKEN_SUFFIXES)
+WILDCARD = re.compile(r"[*?\[]")
+
+
+def split_suffixes(name: str) -> tuple[str, str | None]:
+    """Return the suffix that gives a file's format, and the name of its compression codec if it has one."""
+    path = PurePosixPath(name.lower())
+    codec = COMPRESSIONS.get(path.suffix)
+    if codec:
+        path = path.with_suffix("")
+    return path.suffix, codec
+
+
+def list_data_files(path: str) -> list[str]:
+    """List a file, the data files below a directory, or the files that match a pattern, in the order of reading."""
+    if Path(path).is_dir():
+        files = [file for file in Path(path).rglob("*") if is_data_file(str(file.relative_to(path)))]
+        return drop_secondary_files(sorted(str(file) for file in files if not file.is_dir()))
+    if WILDCARD.search(path) and not Path(path).exists():
+        names = glob.glob(path, recursive=True)  # noqa: PTH207 - the pattern is absolute
+        return sorted(str(Path(name)) for name in names if not Path(name).is_dir())
+    return [str(Path(path))]
+
+
+def is_data_file(relative_path: str) -> bool:
+    is_hidden = any(part.startswith((".", "_")) for part in relative_path.split("/"))
+    is_metadata = Path(relative_path).name in DATASET_METADATA
+    return not is_hidden and not is_metadata and split_suffixes(relative_path)[0] in DATA_SUFFIXES
+
+
+def drop_secondary_files(names: Collection[str]) -> list[str]:
+    return [name for name in names if split_suffixes(name)[0] not in SECONDARY_SUFFIXES] or list(names)

@@ -1,0 +1,27 @@
+# Fine-tunes DeepSeek-R1-Distill-Qwen-14B with QLoRA on one node with 1 GPU of 24 GB and 32 GiB of memory.
+# Set your bucket and its Secret, and run `kubectl apply -f` on this file. See docs/guides/recipes.md.
+apiVersion: ciuic.io/v1alpha1
+kind: DeepSeekJob
+metadata:
+  name: r1-distill-14b-qlora
+  labels:
+    ciuic.io/watchdog: "true"
+    ciuic.io/checkpoint-path: "s3://my-bucket/deepseek-ckpts"
+spec:
+  nodes: 1
+  ranksPerNode: 1 # one rank for each GPU
+  accelerator: nvidia
+  training:
+    model:
+      pretrained: deepseek-ai/DeepSeek-R1-Distill-Qwen-14B
+    data:
+      path: FreedomIntelligence/medical-o1-reasoning-SFT
+      subset: en # or zh
+      columns: {prompt: Question, reasoning: Complex_CoT, response: Response}
+    accumulation: {steps: 24} # 24 records per step; remove this for a small dataset
+    lora: {rank: 16, quantize: true}
+  checkpoint:
+    secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+  cache: {} # local disk for the model and the data
+  resources:
+    limits: {memory: 24Gi}

@@ -1,0 +1,116 @@
+"""Trains with 4-bit weights and from an existing adapter, and compares both with transformers and peft."""
+
+import json
+import shutil
+from multiprocessing.context import ForkServerContext
+from pathlib import Path
+from typing import Any
+
+import pytest
+from safetensors.numpy import load_file
+
+from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.spec import Training
+from ciuic_api.wire.lineage import CheckpointId
+from ciuic_trainer.commands.export import main as export_checkpoint
+from tests.component.train.jobs import commit_snapshot
+from tests.component.train.lora_settings import LORA, STEPS, describe_training, write_model
+from tests.component.train.peft_reference import MIDDLE, compare_exports, run, train_with_peft
+from tests.support.processes.ranks import call, job
+
+
+@pytest.fixture(scope="module")
+def model(context: ForkServerContext, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("pretrained")
+    call(context, write_model, directory)
+    return directory
+
+
+def test_two_ranks_match_bitsandbytes_resume_exactly_and_export(
+    context: ForkServerContext, model: Path, data: Path, tmp_path: Path
+) -> None:
+    fields = describe_training(model, data, lora=LORA | {"quantize": True}, export={"path": str(tmp_path / "adapter")})
+    with job(context, tmp_path / "job", fields, memory_every=2) as running:
+        first = run(running)
+        commit_snapshot(running, CheckpointId(STEPS, 1), tmp_path / "run")
+        resumed = run(running, 2, MIDDLE)
+    expected, trained = call(context, train_with_peft, running.resolved)
+    unquantized = running.resolved.with_lora(quantize=False)
+    assert list(first.losses().values()) == pytest.approx(expected, abs=1e-5)
+    assert expected != pytest.approx(call(context, train_with_peft, unquantized)[0], abs=1e-4)
+    assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}
+    assert len({attempt.records("checkpoint")[-1]["parameters_digest"] for attempt in (first, resumed)}) == 1
+    assert build_compatibility_key(unquantized) != build_compatibility_key(running.resolved)
+
+    (start,) = first.records("start")
+    stored = load_file(model / "model.safetensors")
+    parameters = sum(values.size for name, values in stored.items() if not name.endswith("correction_bias"))
+    assert (start["parameters"], start["trainable_parameters"]) == (parameters, trained)
+    assert json.loads((tmp_path / "adapter/ciuic_export.json").read_text())["quantize"]
+
+    # The merge compares the source with the digest of the frozen weights, which must include the quantized ones.
+    call(context, export_checkpoint, [str(tmp_path / "run"), str(tmp_path / "merged")])
+    error, change = call(context, compare_exports, model, tmp_path / "adapter", tmp_path / "merged")
+    assert error < 1e-5 < 0.05 < change
+
+
+def save_peft_adapter(model: Path, directory: Path, options: dict[str, Any]) -> None:
+    import torch
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForCausalLM
+
+    torch.manual_seed(1)
+    config = LoraConfig(r=3, lora_alpha=5, target_modules=["o_proj"], init_lora_weights=False, **options)
+    get_peft_model(AutoModelForCausalLM.from_pretrained(model), config).save_pretrained(str(directory))
+
+
+def test_adapter_that_peft_wrote_is_continued(
+    context: ForkServerContext, model: Path, data: Path, tmp_path: Path
+) -> None:
+    call(context, save_peft_adapter, model, tmp_path / "first", {})
+    shutil.copy(model / "config.json", tmp_path / "first")  # Some trainers add it.
+    fields = describe_training(tmp_path / "first", data, lora={}, export={"path": str(tmp_path / "second")})
+    with job(context, tmp_path / "job", fields, memory_every=2) as running:
+        first = run(running)
+        commit_snapshot(running, CheckpointId(STEPS, 1), tmp_path / "run")
+        resumed = run(running, 2, MIDDLE)
+    expected, trained = call(context, train_with_peft, running.resolved)
+    assert list(first.losses().values()) == pytest.approx(expected, abs=1e-5)
+    assert first.records("start")[0]["trainable_parameters"] == trained
+    assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}
+
+    config = json.loads((tmp_path / "second/adapter_config.json").read_text())
+    assert (config["base_model_name_or_path"], config["r"], config["lora_alpha"]) == (str(model), 3, 5)
+    call(context, export_checkpoint, [str(tmp_path / "run"), str(tmp_path / "merged")])
+    error, change = call(context, compare_exports, model, tmp_path / "second", tmp_path / "merged")
+    assert error < 1e-5 < 0.05 < change
+
+
+def find_error(model: Path, directory: Path, options: dict[str, Any], changes: dict[str, Any]) -> str:
+    from ciuic_trainer.errors import ConfigurationError
+    from ciuic_trainer.pretrained.source import ModelReader, resolve_model
+
+    save_peft_adapter(model, directory / "adapter", options)
+    training = Training.model_validate(describe_training(directory / "adapter", directory, **{"lora": {}} | changes))
+    try:
+        resolve_model(training, ModelReader(directory, lambda url: pytest.fail(url)).open(training.model))
+    except ConfigurationError as error:
+        return str(error)
+    return ""
+
+
+@pytest.mark.parametrize(
+    ("options", "changes", "message"),
+    [
+        ({"use_rslora": True}, {}, "use_rslora: True, which is not plain LoRA"),
+        ({"modules_to_save": ["lm_head"]}, {}, "modules_to_save"),
+        ({}, {"lora": None}, "add `lora: {}`"),
+        ({}, {"lora": {"rank": 16}}, "training.lora.rank is 16, but the adapter"),
+        ({}, {"lora": {"targetModules": ["q_b_proj"]}}, "differs from the adapter"),
+        ({}, {"lora": {"quantize": True}, "linearPrecision": {"fp32": ["*.o_proj"]}}, "holds in 4 bits"),
+    ],
+)
+def test_what_would_train_something_else_is_refused(
+    context: ForkServerContext, model: Path, tmp_path: Path, options: Any, changes: Any, message: str
+) -> None:
+    assert message in call(context, find_error, model, tmp_path, options, changes)
