@@ -74,8 +74,6 @@ class GuestAgent:
             "CIUIC_DISK_PATH": str(disk_dir),
             "CIUIC_TERMINATION_PATH": os.devnull,
         }
-        if config.training is not None:
-            environ = {**_locate_hub_caches(environ), **environ}
         assignment = reaper.Assignment({**environ, **variables}, list(map(str, self._directories)))
         parent.start_agent(assignment, lock_fd, config.attachment.streams if config.attachment is not None else ())
         self._parent = parent
@@ -97,15 +95,6 @@ class GuestAgent:
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(reaper.KILL_TIMEOUT_SECONDS)
         _clean_up(self._directories)
-
-
-def _locate_hub_caches(environ: Mapping[str, str]) -> dict[str, str]:
-    """Name the user's usual model caches. Without these variables, the built-in trainer prefers the job's cache."""
-    home = environ.get("HOME", "")
-    if not os.access(home, os.W_OK):
-        return {}
-    caches = environ.get("XDG_CACHE_HOME") or f"{home}/.cache"
-    return {"HF_HOME": f"{caches}/huggingface", "MODELSCOPE_CACHE": f"{home}/.cache/modelscope"}
 
 
 def remove_leftovers(directory: Path) -> None:
