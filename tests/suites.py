@@ -93,6 +93,12 @@ SUITES = {
         needs="x86-64 and conda-forge",
         paths=("tests/component",),
     ),
+    "package": Suite(
+        description="The wheel without lock files, at the newest and the lowest versions, and the README's fine-tune",
+        needs="PyPI, the Hugging Face Hub and 15 GB of disk",
+        paths=("tests/component/local/test_package.py",),
+        timeout_seconds=BUILD_TIMEOUT_SECONDS,
+    ),
     "pods": Suite(
         description=(
             "Outages, lost nodes, GPU faults, tenants, the plugin, the dashboard and the guides, with real pods"

@@ -1,8 +1,10 @@
-"""Write all lock files in requirements/ from the dependencies in pyproject.toml. `make lock` runs this module.
+"""Write all lock files in requirements/ from the declared dependencies. `make lock` runs this module.
+
+Those of the project are in pyproject.toml, and those of third-party programs in requirements/third-party.
 
 A lock file has only versions and hashes, so it works through any package mirror. `uv.lock` cannot be used, because it
-records the URL of every file. Locked versions are kept as long as they satisfy pyproject.toml. Arguments are passed to
-`uv pip compile`, so `--upgrade` and `--upgrade-package NAME` select newer ones.
+records the URL of every file. Locked versions are kept as long as they satisfy the declarations. Arguments are passed
+to `uv pip compile`, so `--upgrade` and `--upgrade-package NAME` select newer ones.
 """
 
 import sys
@@ -14,14 +16,20 @@ from dataclasses import dataclass, replace
 from tools.localcluster.output import Failure, print_message, report
 from tools.python_environment import ROOT, run_uv
 
+THIRD_PARTY_FILE = ROOT / "requirements/third-party/environments.toml"
+
 
 @dataclass(frozen=True)
 class LockFile:
-    """The file requirements/<name>.txt, and the parts of pyproject.toml that it locks."""
+    """The file requirements/<name>.txt, and the declared dependencies that it locks."""
 
     name: str
     extras: tuple[str, ...] = ()
     groups: tuple[str, ...] = ()
+    third_party: tuple[str, ...] = ()
+    """Its entries in THIRD_PARTY_FILE."""
+    omitted: tuple[str, ...] = ()
+    """The declared packages that it does not need."""
     has_package_dependencies: bool = False
     """Whether it has what a plain `pip install` of the project brings."""
     uses_tested_versions: bool = True
@@ -44,11 +52,15 @@ class LockFile:
             requirements += settings["project"]["optional-dependencies"][extra]
         for group in self.groups:
             requirements += settings["dependency-groups"][group]
-        return requirements
+        for name in self.third_party:
+            requirements += tomllib.loads(THIRD_PARTY_FILE.read_text())[name]
+        return [requirement for requirement in requirements if not requirement.startswith(self.omitted)]
 
 
-def describe_third_party(group: str, python_version: str = "3.11") -> LockFile:
-    return LockFile(f"third-party/{group}", groups=(group,), uses_tested_versions=False, python_version=python_version)
+def describe_third_party(name: str, python_version: str = "3.11") -> LockFile:
+    return LockFile(
+        f"third-party/{name}", third_party=(name,), uses_tested_versions=False, python_version=python_version
+    )
 
 
 WITHOUT_TORCH = "--excludes=tools/lock_excludes.txt"
@@ -56,6 +68,7 @@ IMAGE_GROUPS = ("agent-image", "operator-image", "trainer-image")
 CHECK = LockFile("check", groups=(*IMAGE_GROUPS, "dev"), has_package_dependencies=True)
 DEV = replace(CHECK, name="dev", extras=("trainer",), uses_tested_versions=False)
 TEST = replace(CHECK, name="test", extras=("trainer",), python_version="3.13", options=(WITHOUT_TORCH,))
+TRAINER = LockFile("trainer", ("trainer",), ("trainer-image",), omitted=("cel-expr-python",))
 LOCK_FILES = (
     DEV,  # This comes first, because it constrains others.
     CHECK,
@@ -64,8 +77,8 @@ LOCK_FILES = (
     LockFile("agent", groups=("agent-image",)),
     LockFile("cli", has_package_dependencies=True),
     LockFile("operator", groups=("operator-image",)),
-    LockFile("trainer", ("trainer",), ("trainer-image",)),
-    LockFile("trainer-cuda12", ("trainer",), ("trainer-image", "cuda12"), uses_tested_versions=False),
+    TRAINER,
+    replace(TRAINER, name="trainer-cuda12", groups=("trainer-image", "cuda12"), uses_tested_versions=False),
     describe_third_party("dlrover-run"),
     describe_third_party("ft-launcher"),
     replace(describe_third_party("lerobot", python_version="3.12"), options=("--overrides=tools/lock_overrides.txt",)),

@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [quick, slow, components, frameworks, stacks, pods, projects, integrations, storage, host]
+        suite: [quick, slow, components, frameworks, stacks, package, pods, projects, integrations, storage, host]
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:

@@ -154,6 +154,22 @@ jobs:
           gh release create "$GITHUB_REF_NAME" dist/*/* --verify-tag
           --notes "See the [changelog]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md)."
 
+  pypi:
+    name: Publish the wheel to PyPI
+    needs: files
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      id-token: write # PyPI trusts this identity, so the job runs no code from the repository.
+    environment: pypi
+    steps:
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
+        with:
+          name: dist
+          path: release/
+      - run: mkdir dist && cp release/*/*.whl dist/
+      - uses: pypa/gh-action-pypi-publish@ed0c53931b1dc9bd32cbe73a98c7f6766f8a527e # v1.13.0
+
   docs:
     name: Publish the documentation
     needs: files

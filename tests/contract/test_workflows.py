@@ -39,10 +39,11 @@ def test_publishing_depends_only_on_make_test_and_kind() -> None:
 
 def test_jobs_with_the_signing_identity_build_nothing() -> None:
     allowed = r'echo "\$TOKEN" \| docker login [\w ."$-]+|REGISTRY=\S+ python3 -m tools\.release sign'
+    allowed += r"|mkdir dist && cp \S+ dist/"
     holders = [name for name, job in JOBS.items() if job["permissions"].get("id-token") == "write"]
-    assert holders == ["sign", "docs"]
+    assert holders == ["sign", "pypi", "docs"]
     for step in (step for name in holders for step in JOBS[name]["steps"]):
-        assert re.fullmatch(allowed, step["run"]) if "run" in step else step["uses"].startswith("actions/")
+        assert re.fullmatch(allowed, step["run"]) if "run" in step else step["uses"].startswith(("actions/", "pypa/"))
 
 
 def test_release_has_every_architecture() -> None:
