@@ -1,4 +1,4 @@
-"""Compares `run --local` with plain torchrun: `make bench NAME=local-overhead`.
+"""Compares `deepseekjob run` with plain torchrun: `make bench NAME=local-overhead`.
 
 One rank uses one core, as the host process of a GPU does. The two commands take turns, and each figure is a median.
 """
@@ -28,7 +28,7 @@ with open("times", "w") as file:
 torch.distributed.destroy_process_group()
 """
 TORCHRUN = ("torchrun", "--nproc-per-node", "1", "train.py")
-COMMANDS = {"torchrun": TORCHRUN, "run --local": ("deepseekjob", "run", "--local", "--", *TORCHRUN)}
+COMMANDS = {"torchrun": TORCHRUN, "deepseekjob run": ("deepseekjob", "run", "--", *TORCHRUN)}
 
 
 def measure_seconds(command: tuple[str, ...]) -> tuple[float, float]:

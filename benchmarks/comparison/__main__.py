@@ -1,9 +1,10 @@
 """Measure recoveries and saves under several launchers, and write docs/measurements/comparison.md and the summary in
 the READMEs.
 
-SCHEMES is a comma-separated list. The run adds jobs until each of them has its number of complete samples, or ROUNDS,
-and publishes after each job, so it continues where an earlier run has stopped. A scheme's samples are replaced once the
-product's code has changed. MINUTES limits the whole run. All samples and logs also go to reports/comparison.
+SCHEMES is a comma-separated list. The run adds jobs until each scheme has a complete sample at each offset, and
+publishes after each job, so it continues where an earlier run has stopped. Samples from another kind of host are
+dropped, and those of DeepSeekJob once its code has changed. MINUTES limits the whole run. All samples and logs also go
+to reports/comparison.
 """
 
 import os
@@ -17,8 +18,8 @@ from datetime import UTC, datetime
 
 from benchmarks.comparison import controllers, faults, report
 from benchmarks.comparison.results import Results, Sample
-from benchmarks.comparison.schemes import DEFAULT_SCHEMES, PATIENCE, SCHEMES
-from benchmarks.comparison.workloads import SHARED
+from benchmarks.comparison.schemes import PATIENCE, SCHEMES
+from benchmarks.comparison.workloads import OFFSETS, SHARED
 from benchmarks.fault_matrix.__main__ import install
 from tests.support import ROOT, host_load
 from tests.support.benchmark_report import describe_machine, get_code_hash, get_commit
@@ -29,10 +30,10 @@ REPORTS = ROOT / "reports/comparison"
 
 
 def list_schemes() -> list[str]:
-    return os.environ["SCHEMES"].split(",") if os.environ.get("SCHEMES") else list(DEFAULT_SCHEMES)
+    return os.environ["SCHEMES"].split(",") if os.environ.get("SCHEMES") else list(SCHEMES)
 
 
-def measure(name: str, deadline: float, installed: controllers.Installation) -> Sample:
+def measure(name: str, offset_steps: int, deadline: float, installed: controllers.Installation) -> Sample:
     """Run one job. A failure is recorded in the sample, so that the other schemes are still measured."""
     sample = Sample(
         scheme=name,
@@ -40,13 +41,11 @@ def measure(name: str, deadline: float, installed: controllers.Installation) -> 
         commit=get_commit(),
         code_hash=get_code_hash(),
         machine=describe_machine(),
+        offset_steps=offset_steps,
     )
     try:
         for controller in SCHEMES[name].controllers:
             installed.require(controller)
-        if name == "jobset" and "kubeflow-trainer" in list_schemes():
-            # It waits a minute or two for its certificate, which can overlap with this job.
-            installed.install("trainer")
         faults.measure_scheme(SCHEMES[name], sample, deadline, REPORTS / f"{name}.log")
     except Exception as error:  # noqa: BLE001 - the run is unattended
         traceback.print_exc()
@@ -58,28 +57,39 @@ def measure(name: str, deadline: float, installed: controllers.Installation) -> 
     return sample
 
 
+def select_current_samples(samples: list[Sample], machine: str, code_hash: str) -> list[Sample]:
+    """Return the samples that can be compared with new ones."""
+    current = []
+    for sample in samples:
+        has_old_code = sample.scheme in report.OUR_SCHEMES and sample.code_hash != code_hash
+        if sample.machine == machine and not has_old_code:
+            current.append(sample)
+    return current
+
+
 def add_sample(samples: list[Sample], new: Sample) -> list[Sample]:
-    return [*(old for old in samples if old.scheme != new.scheme or old.code_hash == new.code_hash), new]
+    """Replace an incomplete sample, so that no offset counts twice."""
+    return [*(old for old in samples if (old.scheme, old.offset_steps) != (new.scheme, new.offset_steps)), new]
 
 
-def count_complete_samples(samples: list[Sample], scheme: str, code_hash: str) -> int:
-    return sum((sample.scheme, sample.code_hash, sample.error) == (scheme, code_hash, None) for sample in samples)
+def is_measured(samples: list[Sample], scheme: str, offset_steps: int) -> bool:
+    return any((old.scheme, old.offset_steps, old.error) == (scheme, offset_steps, None) for old in samples)
 
 
-def plan_jobs(rounds: dict[str, int]) -> list[str]:
-    """Return the schemes in turns. Each has one extra turn, which replaces a job that was disturbed or incomplete."""
-    return [name for turn in range(max(rounds.values()) + 1) for name in rounds if turn <= rounds[name]]
+def plan_jobs(names: list[str]) -> list[tuple[str, int]]:
+    """Return the schemes in turns, with their offsets. A second pass repeats jobs that were disturbed or incomplete."""
+    return 2 * [(name, offset_steps) for offset_steps in OFFSETS for name in names]
 
 
 def main() -> None:
     names = list_schemes()
     if unknown := set(names) - set(SCHEMES):
         sys.exit(f"SCHEMES contains {', '.join(sorted(unknown))}. Choose from {', '.join(SCHEMES)}.")
-    rounds = {name: int(os.environ.get("ROUNDS") or SCHEMES[name].samples) for name in names}
     deadline = time.monotonic() + 60 * float(os.environ.get("MINUTES", "inf"))
     REPORTS.mkdir(parents=True, exist_ok=True)
     is_published = PATIENCE == 1
-    samples = report.read_results().samples if is_published else []
+    recorded = report.read_results().samples if is_published else []
+    samples = select_current_samples(recorded, describe_machine(), get_code_hash())
     with ExitStack() as cleanup:
         cleanup.callback(shutil.rmtree, SHARED, ignore_errors=True)
         cleanup.callback(localcluster, "up", "--nodes", "1")
@@ -88,12 +98,12 @@ def main() -> None:
         build_python_image(faults.SECOND_NODE.name)
         install()
         installed = cleanup.enter_context(controllers.Installation())
-        for name in plan_jobs(rounds):
-            if time.monotonic() > deadline or count_complete_samples(samples, name, get_code_hash()) >= rounds[name]:
+        for name, offset_steps in plan_jobs(names):
+            if time.monotonic() > deadline or is_measured(samples, name, offset_steps):
                 continue
-            print(f"{datetime.now():%H:%M:%S} {name}", flush=True)
+            print(f"{datetime.now():%H:%M:%S} {name}, {offset_steps} steps after a save", flush=True)
             host_load.take_disturbance()
-            sample = measure(name, deadline, installed)
+            sample = measure(name, offset_steps, deadline, installed)
             if load := host_load.take_disturbance():
                 print(f"This job is not recorded, because {load}.", flush=True)
             elif time.monotonic() < deadline or sample.error is None:

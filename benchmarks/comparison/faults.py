@@ -1,10 +1,9 @@
 """Takes one job through its faults and times each recovery from outside, in the same way for every scheme.
 
-The first pod runs on the first node and hosts the rendezvous. Faults hit the second pod, when nothing but training
-runs in the job. A job that does not recover is replaced by a new one for the remaining faults.
+The first pod runs on the first node and hosts the rendezvous. Faults hit the second pod, a fixed number of steps
+after a save of the script. A job that does not recover is replaced by a new one for the remaining faults.
 """
 
-import os
 import signal
 import time
 import uuid
@@ -18,8 +17,7 @@ import psutil
 from benchmarks.cluster import kubectl
 from benchmarks.comparison.results import Fault, Recovery, Sample
 from benchmarks.comparison.schemes import NAME, PATIENCE, TIMEOUT_SECONDS, Resource, Scheme
-from benchmarks.comparison.workloads import SAVE_STEP, Workload
-from ciuic.hook.saves.schedule import WARMUP_SAVES
+from benchmarks.comparison.workloads import SAVE_STEPS, Workload
 from ciuic_api.names import LABEL_SLOT, SPARE, slot_label
 from ciuic_api.stored_status import unpack_status
 from tests.support.cluster import jobs
@@ -33,13 +31,11 @@ from tools.processes.api_client import reader
 SECOND_NODE = Node(2)
 TAINT = "comparison/reserved:NoSchedule"
 INDEX_LABELS = (LABEL_SLOT, "apps.kubernetes.io/pod-index", "batch.kubernetes.io/job-completion-index")
-START_SECONDS = 90 * PATIENCE
+START_SECONDS = 120 * PATIENCE
 RECOVERY_SECONDS = 120 * PATIENCE
 POLL_SECONDS = 0.02
-MIN_TRAINING_STEPS = 20
-IDLE_SECONDS = 1.5
+IDLE_SECONDS = 1.0
 IDLE_CORES = 0.2
-MAX_SETTLE_SECONDS = 25 * PATIENCE
 
 
 class Job:
@@ -51,6 +47,8 @@ class Job:
         self._deadline = deadline
         self._cleanup = cleanup
         self._resumed_step = 0
+        self._pods: dict[int, Resource] = {}
+        self._workers: dict[int, psutil.Process] = {}
 
     def wait(self, condition: Callable[[], object], seconds: float, pause: float = POLL_SECONDS) -> bool:
         """Return whether a condition became true in time. Raise TimeoutError at the deadline of the whole benchmark."""
@@ -106,7 +104,13 @@ class Job:
                 kubectl("create", "-n", self.namespace, "-f", "-", stdin=binding)
         finally:
             kubectl("taint", "node", FIRST_NODE, f"{TAINT}-")
-        self.require("the first step", lambda: self.workload.steps)
+        self.require("the first save", lambda: self.workload.save_seconds)
+        self._find_workers()
+
+    def _find_workers(self) -> None:
+        """Look up the targets of the next fault in advance, so that it comes at its step."""
+        self._pods = self.list_pods()
+        self._workers = {index: find_worker(pod) for index, pod in self._pods.items()}
 
     def _list_processes(self) -> list[psutil.Process]:
         pods = reader(jobs.kubeconfig()).pods(self.namespace, "app!=master")
@@ -132,80 +136,66 @@ class Job:
         logs = [kubectl("logs", "-n", self.namespace, name, "--tail=200", check=False).stdout for name in names]
         return "\n".join((pods, str(self.read_status()), *logs))
 
-    def train(self) -> None:
-        """Wait for some steps of this attempt. The first attempt saves during them."""
-        target = max(self._resumed_step, SAVE_STEP) + MIN_TRAINING_STEPS
-        self.require(f"reaching step {target}", lambda: self.workload.steps[-1].number >= target)
+    @property
+    def step(self) -> int:
+        return self.workload.steps[-1].number
 
-    def wait_for_automatic_saves(self, count: int) -> float | None:
-        """Wait for automatic saves in this attempt, and return the pause of the last. Other schemes make none."""
-        if not self.read_status():
-            return None
-        steps: set[int] = set()
-        checkpoints: dict[str, Any] = {}
+    def train_until(self, step: int) -> None:
+        self.require(f"reaching step {step}", lambda: self.step >= step)
 
-        def has_saved() -> bool:
-            checkpoints.update(self.read_status().get("checkpoints", {}))
-            step = checkpoints.get("lastCheckpoint", {}).get("step", 0)
-            if step > max(self._resumed_step, SAVE_STEP):
-                steps.add(step)
-            return len(steps) >= count
+    def wait_for_spares(self, count: int) -> None:
+        """Wait until the spares are ready and have done their imports."""
 
-        self.require("making automatic saves", has_saved, 0.25)
-        milliseconds = checkpoints.get("saves", {}).get("automatic", {}).get("costMilliseconds")
-        return None if milliseconds is None else milliseconds / 1000
-
-    def settle(self, spares: int) -> None:
-        """Wait until the spares are ready and have done their imports, and no save is being copied."""
-        self.require("starting a spare", lambda: len(self.list_ready_spares()) >= spares, 0.25)
-        workers = {find_worker(pod) for pod in self.list_pods().values()}
-
-        def is_idle() -> bool:
-            others = set(self._list_processes()) - workers
-            before = count_cpu_seconds(others)
+        def are_idle() -> bool:
+            spares = self.list_ready_spares()
+            processes = {process for pod in spares for process in list_processes(pod)}
+            before = count_cpu_seconds(processes)
             time.sleep(IDLE_SECONDS)
-            return abs(count_cpu_seconds(others) - before) < IDLE_CORES * IDLE_SECONDS
+            return len(spares) >= count and abs(count_cpu_seconds(processes) - before) < IDLE_CORES * IDLE_SECONDS
 
-        if not self.wait(is_idle, MAX_SETTLE_SECONDS):
-            print("  The next fault hits a job that is still busy in the background.", flush=True)
+        if count:
+            self.require("starting a spare", are_idle)
+
+    def choose_fault_step(self, offset_steps: int, *, has_automatic_saves: bool) -> int:
+        """Return the step for the next fault.
+
+        A peer resumes at the script's save, so it is at the offset again when it has recovered. Automatic saves are
+        timed from the script's last save in the same attempt, so such a job first trains until the next one.
+        """
+        if not has_automatic_saves:
+            return self.step - self.step % SAVE_STEPS + offset_steps
+        save_step = self._resumed_step - self._resumed_step % SAVE_STEPS + SAVE_STEPS
+        while save_step + offset_steps <= self.step:
+            save_step += SAVE_STEPS
+        return save_step + offset_steps
 
     def measure(self, fault: Fault) -> Recovery:
-        pods = self.list_pods()
-        workers = {index: find_worker(pod) for index, pod in pods.items()}
-        began = time.time()
-        follow_up = self._inject(fault, pods[1], workers[1])
-
-        def has_ended() -> bool:
-            follow_up()
-            return not any(map(is_alive, workers.values()))
-
-        if not self.wait(has_ended, RECOVERY_SECONDS):
-            return Recovery(fault=fault, waited_seconds=time.time() - began)
-        ended = time.time()
         steps = self.workload.steps
+        began = time.time()
+        follow_up = self._inject(fault, self._pods[1], self._workers[1])
+
+        def wait_for(condition: Callable[[], object]) -> bool:
+            return self.wait(lambda: follow_up() or condition(), began + RECOVERY_SECONDS - time.time())
+
+        has_ended = wait_for(lambda: not any(map(is_alive, self._workers.values())))
         self.workload.read_log()
         last = steps[-1]
         count = len(steps)
-        detection = ended - max(began, last.at)
+        recovery = Recovery(fault=fault, offset_steps=last.number % SAVE_STEPS)
+        if not has_ended or not wait_for(lambda: len(steps) > count):
+            return recovery
 
-        def has_stepped() -> bool:
-            follow_up()
-            return len(steps) > count
-
-        if not self.wait(has_stepped, began + RECOVERY_SECONDS - ended):
-            return Recovery(fault=fault, detection_seconds=detection, waited_seconds=time.time() - began)
         first = steps[count]
-        self._resumed_step = first.number - 1
-        return Recovery(
-            fault=fault,
-            detection_seconds=detection,
-            restart_seconds=first.at - ended,
-            waited_seconds=first.at - began,
-            repeated_steps=max(0, last.number - self._resumed_step),
-            resumed_step=self._resumed_step,
-        )
+        self._resumed_step = recovery.resumed_step = first.number - 1
+        recovery.restart_seconds = first.at - max(began, last.at)
+        recovery.repeated_steps = max(0, last.number - self._resumed_step)
+        self._find_workers()
+        if self.wait(lambda: self.step >= last.number, RECOVERY_SECONDS):
+            back = next(step for step in steps[count:] if step.number >= last.number)
+            recovery.repeated_seconds = back.at - first.at
+        return recovery
 
-    def _inject(self, fault: Fault, pod: Resource, worker: psutil.Process) -> Callable[[], None]:
+    def _inject(self, fault: Fault, pod: Resource, worker: psutil.Process) -> Callable[[], object]:
         """Start a fault, and return a function to call regularly until the job has recovered."""
         if fault is Fault.LOST_NODE:
             return self._lose_node(pod)
@@ -300,22 +290,25 @@ def measure_scheme(scheme: Scheme, sample: Sample, deadline: float, log: Path) -
     pending = list(scheme.faults)
     while pending:
         with run_job(scheme, Fault.LOST_NODE in pending, deadline, log) as job:
-            job.train()
             sample.save_seconds = job.workload.save_seconds[0]
             sample.checkpoint_bytes = job.workload.count_checkpoint_bytes()
-            # Writing the checkpoint back to the disk would otherwise compete with a recovery.
-            os.sync()
-            saves = WARMUP_SAVES + 1
+            is_ours = bool(job.read_status())
             while pending:
-                job.train()
-                pause_seconds = job.wait_for_automatic_saves(saves)
-                sample.automatic_save_seconds = sample.automatic_save_seconds or pause_seconds
-                saves = 1
-                job.settle(scheme.spares)
+                job.wait_for_spares(scheme.spares)
+                job.train_until(job.choose_fault_step(sample.offset_steps, has_automatic_saves=is_ours))
+                sample.step_seconds = sample.step_seconds or job.workload.compute_step_seconds()
                 recovery = job.measure(pending.pop(0))
                 sample.recoveries.append(recovery)
                 print(f"  {time.strftime('%H:%M:%S')} {recovery}", flush=True)
-                if recovery.restart_seconds is None:
+                if recovery.lost_seconds is None:
                     break
-                job.wait(lambda: False, 1)  # The status follows the first step.
-                recovery.status = (job.read_status().get("failureHistory") or [None])[-1]
+                if is_ours:
+                    job.wait(lambda: False, 1)  # The status follows the first step.
+                    record_status(job.read_status(), sample)
+
+
+def record_status(status: dict[str, Any], sample: Sample) -> None:
+    """Add what a DeepSeekJob says about its last recovery and its automatic saves."""
+    sample.recoveries[-1].status = (status.get("failureHistory") or [None])[-1]
+    if milliseconds := status.get("checkpoints", {}).get("saves", {}).get("automatic", {}).get("costMilliseconds"):
+        sample.automatic_save_seconds = milliseconds / 1000

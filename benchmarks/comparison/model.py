@@ -6,6 +6,7 @@ ETTR is the share of the time that goes into steps that are kept. Sizes are in G
 
 import math
 import statistics
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from benchmarks.comparison.results import Rates
@@ -13,17 +14,16 @@ from ciuic.hook.saves.schedule import OWN_SAVE_GAP, WARMUP_SAVES, choose_interva
 from ciuic_api.spec.checkpoint import AutomaticSaves
 from ciuic_operator.planner.checkpoints.requests import GPU_SECONDS_PER_FAILURE
 
-OWN_INTERVAL_SECONDS = 3600
+OWN_INTERVALS_SECONDS = (*range(60, 2 * 3600, 60), *range(2 * 3600, 12 * 3600 + 1, 900))
+"""Each scheme gets the best of these intervals for the script's own saves."""
 LOAD_RATE = 1.0
 """The speed at which each rank loads its state, from the shared volume or from memory."""
 NEW_POD_SECONDS = 30
 CRASH_DETECTION_SECONDS = 5
 OUR_NODE_DETECTION_SECONDS = 12
 PEER_NODE_DETECTION_SECONDS = 60
-PEER_STAGING_RATE = 10.0
-PEER_COPY_RATE = 5.0
 PEER_PLANNING_SHARE = 0.2
-"""The best peer copies into pinned memory, replicates without TLS, and reuses the plan of its last save."""
+"""The best peer reuses the plan of its last save. All schemes have the same hardware, and so the same rates."""
 SUDDEN_SHARE = 2 / 3
 """Crashes, lost nodes and drains are equally frequent, and only a drain leaves time to save."""
 
@@ -129,10 +129,20 @@ class Outcome:
     lost_seconds: float
     """The mean time that a failure costs."""
     failure_seconds: float
+    own_interval_seconds: float
 
     @property
     def ettr(self) -> float:
         return 1 / (1 + self.save_fraction + self.lost_seconds / self.failure_seconds)
+
+
+Model = Callable[[Job, Rates, float, float], Outcome]
+"""The last two arguments are the time between failures and that between the script's own saves."""
+
+
+def find_best_outcome(model: Model, job: Job, rates: Rates, failure_seconds: float) -> Outcome:
+    outcomes = [model(job, rates, failure_seconds, seconds) for seconds in OWN_INTERVALS_SECONDS]
+    return max(outcomes, key=lambda outcome: outcome.ettr)
 
 
 @dataclass(frozen=True)
@@ -143,64 +153,69 @@ class MemorySaves:
     interval_seconds: float
     gap_seconds: float
     """A save is left out if the script's next one is no further away than this."""
+    own_interval_seconds: float
 
     @property
     def count(self) -> int:
         """The number of saves between two of the script's own."""
-        return max(0, math.ceil((OWN_INTERVAL_SECONDS - self.gap_seconds) / self.interval_seconds) - 1)
+        return max(0, math.ceil((self.own_interval_seconds - self.gap_seconds) / self.interval_seconds) - 1)
 
     @property
     def newest_share(self) -> float:
         """The share of the time in which the newest save is one of these."""
-        return 1 - self.interval_seconds / OWN_INTERVAL_SECONDS if self.count else 0.0
+        return 1 - self.interval_seconds / self.own_interval_seconds if self.count else 0.0
 
     @property
     def repeated_seconds(self) -> float:
         """The mean age of the newest save of any kind."""
-        rest_seconds = OWN_INTERVAL_SECONDS - self.count * self.interval_seconds
-        return (self.count * self.interval_seconds**2 + rest_seconds**2) / (2 * OWN_INTERVAL_SECONDS)
+        rest_seconds = self.own_interval_seconds - self.count * self.interval_seconds
+        return (self.count * self.interval_seconds**2 + rest_seconds**2) / (2 * self.own_interval_seconds)
 
     def get_save_fraction(self, own_pause_seconds: float) -> float:
-        return (own_pause_seconds + self.count * self.pause_seconds) / OWN_INTERVAL_SECONDS
+        return (own_pause_seconds + self.count * self.pause_seconds) / self.own_interval_seconds
 
 
-def model_torchrun(job: Job, rates: Rates, failure_seconds: float) -> Outcome:
+def model_torchrun(job: Job, rates: Rates, failure_seconds: float, own_interval_seconds: float) -> Outcome:
     """Every failure restarts all workers from the script's last save."""
-    restart = job.import_seconds + job.warm_start_seconds + OWN_INTERVAL_SECONDS / 2
+    restart = job.import_seconds + job.warm_start_seconds + own_interval_seconds / 2
     crash = CRASH_DETECTION_SECONDS + restart
     lost_node = PEER_NODE_DETECTION_SECONDS + NEW_POD_SECONDS + restart
     drain = NEW_POD_SECONDS + restart
-    save_fraction = job.get_own_pause_seconds(rates) / OWN_INTERVAL_SECONDS
-    return Outcome(save_fraction, statistics.mean((crash, lost_node, drain)), failure_seconds)
+    save_fraction = job.get_own_pause_seconds(rates) / own_interval_seconds
+    return Outcome(save_fraction, statistics.fmean((crash, lost_node, drain)), failure_seconds, own_interval_seconds)
 
 
-def model_best_peer(job: Job, rates: Rates, failure_seconds: float) -> Outcome:
+def model_best_peer(job: Job, rates: Rates, failure_seconds: float, own_interval_seconds: float) -> Outcome:
     """A changed script saves to memory at the optimal interval and before a drain. A spare node is ready."""
     planning = min(PEER_PLANNING_SHARE * job.get_planning_seconds(rates), job.get_periodic_planning_seconds(rates))
-    pause = planning + job.rank_gb / PEER_STAGING_RATE
+    pause = planning + job.rank_gb / rates.saves[job.file_format].pooled
     interval = math.sqrt(2 * pause * failure_seconds / SUDDEN_SHARE)
-    saves = MemorySaves(pause, interval, OWN_SAVE_GAP * interval)
-    copy = job.pod_gb / PEER_COPY_RATE
+    saves = MemorySaves(pause, interval, OWN_SAVE_GAP * interval, own_interval_seconds)
+    copy = job.pod_gb / rates.peer
+    foreign = job.foreign_gb / rates.peer
     start = job.import_seconds + job.warm_start_seconds
-    crash = CRASH_DETECTION_SECONDS + start + saves.repeated_seconds
+    resume = start + saves.repeated_seconds + saves.newest_share * foreign
+    crash = CRASH_DETECTION_SECONDS + resume
     # The replica is one copy behind, and the new pod fetches it.
-    lost_node = PEER_NODE_DETECTION_SECONDS + start + saves.repeated_seconds + saves.newest_share * 2 * copy
-    drain = pause + copy + start
+    lost_node = PEER_NODE_DETECTION_SECONDS + resume + saves.newest_share * 2 * copy
+    drain = pause + copy + foreign + start
     save_fraction = saves.get_save_fraction(job.get_own_pause_seconds(rates))
-    return Outcome(save_fraction, statistics.mean((crash, lost_node, drain)), failure_seconds)
+    return Outcome(save_fraction, statistics.fmean((crash, lost_node, drain)), failure_seconds, own_interval_seconds)
 
 
-def plan_automatic_saves(job: Job, rates: Rates, failure_seconds: float) -> MemorySaves:
+def plan_automatic_saves(job: Job, rates: Rates, failure_seconds: float, own_interval_seconds: float) -> MemorySaves:
     """Return the saves of a DeepSeekJob with default settings that has learned its failure rate."""
     pause = job.get_pooled_pause_seconds(rates)
     expected_seconds = min(job.published_failure_seconds, failure_seconds / SUDDEN_SHARE)
     interval = choose_interval_seconds(pause, expected_seconds, AutomaticSaves().overhead_percent / 100)
-    return MemorySaves(pause, interval, OWN_SAVE_GAP * interval)
+    return MemorySaves(pause, interval, OWN_SAVE_GAP * interval, own_interval_seconds)
 
 
-def model_deepseekjob(job: Job, rates: Rates, failure_seconds: float, *, has_spare: bool = False) -> Outcome:
+def model_deepseekjob(
+    job: Job, rates: Rates, failure_seconds: float, own_interval_seconds: float, *, has_spare: bool = False
+) -> Outcome:
     """Surviving pods and spares start warm. Each byte between two pods moves at the measured rate."""
-    saves = plan_automatic_saves(job, rates, failure_seconds)
+    saves = plan_automatic_saves(job, rates, failure_seconds, own_interval_seconds)
     copy = job.pod_gb / rates.peer
     foreign = job.foreign_gb / rates.peer
     replacement = 0 if has_spare else NEW_POD_SECONDS + job.import_seconds
@@ -222,4 +237,6 @@ def model_deepseekjob(job: Job, rates: Rates, failure_seconds: float, *, has_spa
     else:
         drain += allocation
     save_fraction = saves.get_save_fraction(job.get_own_pause_seconds(rates))
-    return Outcome(save_fraction, statistics.mean((crash, lost_node, drain)) + warmup, failure_seconds)
+    return Outcome(
+        save_fraction, statistics.fmean((crash, lost_node, drain)) + warmup, failure_seconds, own_interval_seconds
+    )

@@ -11,12 +11,14 @@ from benchmarks import save_pauses
 from benchmarks.comparison import model
 from benchmarks.comparison.chart import render_chart
 from benchmarks.comparison.results import Fault, Planning, Rates, Recovery, Results, Sample, SaveRate
+from benchmarks.comparison.workloads import OFFSETS
 from ciuic_operator.planner.checkpoints.requests import GPU_SECONDS_PER_FAILURE
 from tests.support import ROOT, benchmark_report
 
 RECORD = ROOT / "docs/measurements/comparison.json"
 OURS = "deepseekjob"
 WITH_SPARE = "deepseekjob-spare"
+OUR_SCHEMES = (OURS, WITH_SPARE)
 TORCHRUN = "torchrun"
 TITLES = {
     OURS: "DeepSeekJob",
@@ -28,17 +30,11 @@ TITLES = {
     "kubeflow-trainer": "Kubeflow Trainer",
 }
 BEST_PEER = "Best peer (changed code, a spare)"
-MODELS: dict[str, Callable[[model.Job, Rates, float], model.Outcome]] = {
+MODELS: dict[str, model.Model] = {
     TITLES[OURS]: model.model_deepseekjob,
     TITLES[WITH_SPARE]: partial(model.model_deepseekjob, has_spare=True),
     TITLES[TORCHRUN]: model.model_torchrun,
     BEST_PEER: model.model_best_peer,
-}
-RECOVERY_TARGETS = {
-    (OURS, Fault.CRASH): 0.55,
-    (OURS, Fault.DRAIN): 0.75,
-    (OURS, Fault.LOST_NODE): 0.9,
-    (WITH_SPARE, Fault.LOST_NODE): 0.75,
 }
 TOLERANCE_POINTS = 0.1
 UNKNOWN = "not measured"
@@ -64,34 +60,60 @@ def select_recoveries(results: Results, scheme: str, fault: Fault) -> list[Recov
     return [item for sample in select_samples(results, scheme) for item in sample.recoveries if item.fault is fault]
 
 
-def find_recovery_seconds(results: Results, scheme: str, fault: Fault) -> float | None:
-    """Return the median time from the fault to the next step, or None unless the job recovered every time."""
-    times = [recovery.total_seconds for recovery in select_recoveries(results, scheme, fault)]
-    if not times or None in times:
+class Loss(NamedTuple):
+    """The means of one scheme after one kind of fault."""
+
+    restart_seconds: float
+    repeated_seconds: float
+    repeated_steps: float
+
+    @property
+    def seconds(self) -> float:
+        return self.restart_seconds + self.repeated_seconds
+
+
+def find_loss(results: Results, scheme: str, fault: Fault) -> Loss | None:
+    """Return the mean loss, or None unless the job has recovered at every offset. Fewer would not be comparable."""
+    recoveries = select_recoveries(results, scheme, fault)
+    if len(recoveries) < len(OFFSETS) or any(item.lost_seconds is None for item in recoveries):
         return None
-    return statistics.median(filter(None, times))
+    return Loss(
+        statistics.mean(item.restart_seconds or 0 for item in recoveries),
+        statistics.mean(item.repeated_seconds or 0 for item in recoveries),
+        statistics.mean(item.repeated_steps for item in recoveries),
+    )
+
+
+def has_failed(results: Results, scheme: str, fault: Fault) -> bool:
+    return any(item.lost_seconds is None for item in select_recoveries(results, scheme, fault))
 
 
 def format_seconds(values: Iterable[float | None], digits: int = 1) -> str | None:
-    """Return the median and the range of the known values."""
+    """Return the mean and the range of the known values."""
     known = [value for value in values if value is not None]
     if not known:
         return None
-    return f"{statistics.median(known):.{digits}f} s ({min(known):.{digits}f} to {max(known):.{digits}f})"
+    return f"{statistics.mean(known):.{digits}f} s ({min(known):.{digits}f} to {max(known):.{digits}f})"
 
 
 def render_recovery_targets(results: Results) -> str:
-    rows = []
-    for (scheme, fault), target in RECOVERY_TARGETS.items():
-        ours, theirs = (find_recovery_seconds(results, name, fault) for name in (scheme, TORCHRUN))
-        if ours and theirs:
-            result = f"{ours / theirs:.2f}: {judge(ours <= target * theirs)}"
-        elif ours is None and select_recoveries(results, scheme, fault):
-            result = f"did not always recover: {judge(False)}"
+    """Compare DeepSeekJob with the best peer for each fault. No peer has a spare, so neither has it."""
+    rows: list[Sequence[object]] = []
+    for fault in Fault:
+        ours = find_loss(results, OURS, fault)
+        peers = {}
+        for scheme, title in TITLES.items():
+            if scheme not in OUR_SCHEMES and (loss := find_loss(results, scheme, fault)):
+                peers[title] = loss.seconds
+        if has_failed(results, OURS, fault):
+            rows.append((fault, "did not always recover", None, judge(False)))
+        elif ours is None or not peers:
+            rows.append((fault, None, None, None))
         else:
-            result = UNKNOWN
-        rows.append((TITLES[scheme], fault, f"at most {target}", result))
-    return render_table(("Scheme", "Fault", "Target, as a share of torchrun's time to the next step", "Result"), rows)
+            best = min(peers, key=peers.__getitem__)
+            is_met = ours.seconds <= peers[best]
+            rows.append((fault, f"{ours.seconds:.1f} s", f"{peers[best]:.1f} s ({best})", judge(is_met)))
+    return render_table(("Fault", "DeepSeekJob", "Lowest of the others", "Target: the lowest loss"), rows)
 
 
 def render_recoveries(results: Results) -> str:
@@ -101,12 +123,15 @@ def render_recoveries(results: Results) -> str:
             recoveries = select_recoveries(results, scheme, fault)
             if not recoveries:
                 continue
-            done = [item for item in recoveries if item.restart_seconds is not None]
-            detection = format_seconds(item.detection_seconds for item in recoveries)
+            done = [item for item in recoveries if item.lost_seconds is not None]
+            done.sort(key=lambda item: item.offset_steps)
+            loss = format_seconds(item.lost_seconds for item in done)
             restart = format_seconds(item.restart_seconds for item in done)
-            total = format_seconds(item.total_seconds for item in done)
-            rows.append((fault, title, f"{len(done)} of {len(recoveries)}", total, detection, restart))
-    return render_table(("Fault", "Scheme", "Recovered", "Fault to next step", "Detection", "Restart"), rows)
+            repetition = format_seconds(item.repeated_seconds for item in done)
+            steps = ", ".join(f"{item.repeated_steps} of {item.offset_steps}" for item in done)
+            rows.append((fault, title, f"{len(done)} of {len(recoveries)}", loss, restart, repetition, steps))
+    header = ("Fault", "Scheme", "Recovered", "Loss", "Restart", "Repetition", "Repeated steps since the script's save")
+    return render_table(header, rows)
 
 
 def render_saves(results: Results) -> str:
@@ -117,15 +142,17 @@ def render_saves(results: Results) -> str:
             size = f"{min(sample.checkpoint_bytes or 0 for sample in samples) / 1e9:.2f} GB"
             own = format_seconds((sample.save_seconds for sample in samples), 2)
             automatic = format_seconds((sample.automatic_save_seconds for sample in samples), 2)
-            rows.append((title, size, own, automatic if scheme in (OURS, WITH_SPARE) else "none"))
-    return render_table(("Scheme", "Checkpoint", "Pause of the script's save", "Pause of an automatic save"), rows)
+            step = format_seconds((sample.step_seconds for sample in samples), 3)
+            rows.append((title, size, step, own, automatic if scheme in OUR_SCHEMES else "none"))
+    header = ("Scheme", "Checkpoint", "Step", "Pause of the script's first save", "Pause of an automatic save")
+    return render_table(header, rows)
 
 
 def render_measurements(results: Results) -> str:
     if not results.samples:
         return "The comparison is not measured yet."
     runs = dict.fromkeys(f"{item.date} at commit {item.commit}, on {item.machine}" for item in results.samples)
-    parts = [f"Measured on {'; '.join(runs)}. Times are medians and ranges of the [raw samples](comparison.json)."]
+    parts = [f"Measured on {'; '.join(runs)}. Times are means and ranges of the [raw samples](comparison.json)."]
     if missing := [title for scheme, title in TITLES.items() if not select_samples(results, scheme)]:
         parts.append(f"Not run: {', '.join(missing)}.")
     parts += [f"A job of {TITLES[item.scheme]} is incomplete: {item.error}." for item in results.samples if item.error]
@@ -134,6 +161,7 @@ def render_measurements(results: Results) -> str:
 
 class Summary(NamedTuple):
     header: tuple[str, ...]
+    cell: str
     titles: dict[str, str]
     unknown: str
     failed: str
@@ -141,13 +169,15 @@ class Summary(NamedTuple):
 
 SUMMARIES = {
     "README.md": Summary(
-        ("Time to the next step after a", "crash", "hang", "lost node", "drain"),
+        ("Loss (restart + repeated steps) after a", "crash", "hang", "lost node", "drain"),
+        "{} s ({} + {})",
         TITLES,
         UNKNOWN,
         "did not always recover",
     ),
     "README.zh-CN.md": Summary(
-        ("从故障到下一步的耗时", "崩溃", "卡死", "节点丢失", "节点排空"),
+        ("损失（重启 + 重复的步）", "崩溃", "卡死", "节点丢失", "节点排空"),
+        "{} 秒（{} + {}）",
         TITLES | {WITH_SPARE: "DeepSeekJob（有备用 Pod）"},
         "未测量",
         "未能每次恢复",
@@ -158,12 +188,14 @@ SUMMARIES = {
 def render_summary(results: Results, summary: Summary) -> str:
     rows = []
     for scheme, title in summary.titles.items():
-        if scheme in (OURS, WITH_SPARE, TORCHRUN) or select_samples(results, scheme):
-            cells = []
-            for fault in Fault:
-                seconds = find_recovery_seconds(results, scheme, fault)
-                missing = summary.failed if select_recoveries(results, scheme, fault) else summary.unknown
-                cells.append(f"{seconds:.1f} s" if seconds else missing)
+        cells = []
+        for fault in Fault:
+            if loss := find_loss(results, scheme, fault):
+                restart, repetition = round(loss.restart_seconds), round(loss.repeated_seconds)
+                cells.append(summary.cell.format(restart + repetition, restart, repetition))
+            else:
+                cells.append(summary.failed if has_failed(results, scheme, fault) else summary.unknown)
+        if scheme == OURS or set(cells) != {summary.unknown}:
             rows.append((title, *cells))
     return render_table(summary.header, rows)
 
@@ -189,7 +221,8 @@ def list_cases(rates: Rates) -> Iterator[Case]:
             "A failure per 3 hours": 3 * 3600,
         }
         for rate, seconds in intervals.items():
-            yield Case(job, rate, seconds, {name: function(job, rates, seconds) for name, function in MODELS.items()})
+            outcomes = {name: model.find_best_outcome(each, job, rates, seconds) for name, each in MODELS.items()}
+            yield Case(job, rate, seconds, outcomes)
 
 
 def render_model_targets(cases: Sequence[Case]) -> str:
@@ -202,16 +235,24 @@ def render_model_targets(cases: Sequence[Case]) -> str:
     return render_table(("Scheme", "Against", "Points of ETTR", f"Target: at most {TOLERANCE_POINTS} below"), rows)
 
 
+def format_interval(seconds: float) -> str:
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.0f} h"
+
+
 def render_model(rates: Rates) -> str:
     cases = list(list_cases(rates))
     rows = []
     for case in cases:
-        saves = model.plan_automatic_saves(case.job, rates, case.failure_seconds)
-        interval = f"{saves.interval_seconds / 60:.0f} min" if saves.count else "none"
-        cells = (f"{100 * item.ettr:.2f} % ({item.lost_seconds / 60:.0f} min)" for item in case.outcomes.values())
-        rows.append((case.job.name, f"{case.failure_seconds / 3600:,.0f} h", *cells, interval))
-    table = render_table(("Job", "Time between failures", *MODELS, "Interval of automatic saves"), rows)
-    caption = "Each cell has the ETTR, which includes the pauses of all saves, and the mean time lost per failure."
+        cells = []
+        for item in case.outcomes.values():
+            interval = format_interval(item.own_interval_seconds)
+            cells.append(f"{100 * item.ettr:.2f} % ({item.lost_seconds / 60:.0f} min; {interval})")
+        rows.append((case.job.name, f"{case.failure_seconds / 3600:,.0f} h", *cells))
+    table = render_table(("Job", "Time between failures", *MODELS), rows)
+    caption = (
+        "Each cell has the ETTR, which includes the pauses of all saves, the mean time lost per failure, and the best"
+        " interval for the script's own saves."
+    )
     return "\n\n".join((render_model_targets(cases), caption, table))
 
 
@@ -240,15 +281,14 @@ def render_inputs(rates: Rates) -> str:
     rows = [(*labels, *map(describe, model.JOBS)) for labels, describe in lines.items()]
     assumptions = f"""These values are assumed too:
 
-- The script saves every {model.OWN_INTERVAL_SECONDS // 60} minutes to a shared volume.
+- The script saves to a shared volume, at least every {format_interval(max(model.OWN_INTERVALS_SECONDS))}.
 - Each rank loads at {model.LOAD_RATE:g} GB/s.
 - The published rate is one failure in {GPU_SECONDS_PER_FAILURE // 3600:,} GPU-hours, as reported for Llama 3.
 - A crash is detected in {model.CRASH_DETECTION_SECONDS} s, and a new pod starts in {model.NEW_POD_SECONDS} s.
 - DeepSeekJob detects a lost node in {model.OUR_NODE_DETECTION_SECONDS} s, and the others in \
 {model.PEER_NODE_DETECTION_SECONDS} s.
-- The best peer stages at {model.PEER_STAGING_RATE:g} GB/s per rank, copies between pods at \
-{model.PEER_COPY_RATE:g} GB/s, and \
-needs {100 * model.PEER_PLANNING_SHARE:.0f} % of the planning time, or ours if that is less.
+- The best peer saves and copies at our rates, and needs {100 * model.PEER_PLANNING_SHARE:.0f} % of the planning time, \
+or ours if that is less.
 - Reusing a plan saves Megatron the same share of that time as was measured for the 70B job."""
     return f"{render_table(('Input', 'Source', *(job.name for job in model.JOBS)), rows)}\n\n{assumptions}"
 

@@ -14,24 +14,23 @@ class Fault(enum.StrEnum):
 
 class Recovery(BaseModel):
     fault: Fault
-    detection_seconds: float | None = None
-    """The time from the fault, or from a later last step, until all training processes had ended. None if they did
-    not."""
+    offset_steps: int
+    """The steps that the job had completed since the script's own save, when its processes ended."""
     restart_seconds: float | None = None
-    """The time from then until the next completed step. None if there was none."""
-    waited_seconds: float
-    """The time from the fault until the next step, or until the benchmark gave up."""
+    """The time from the fault, or from a later last step, until the next completed step. None if there was none."""
+    repeated_seconds: float | None = None
+    """The time from then until training was back at the step that it had reached. None if it did not get there."""
     repeated_steps: int = 0
     resumed_step: int | None = None
     status: dict[str, object] | None = None
     """The entry in the failure history of a DeepSeekJob."""
 
     @property
-    def total_seconds(self) -> float | None:
-        """The time from the fault, or from a later last step, until the next step. None if there was none."""
-        if self.detection_seconds is None or self.restart_seconds is None:
+    def lost_seconds(self) -> float | None:
+        """The time from the fault until training was back at its step. None if it did not get there."""
+        if self.restart_seconds is None or self.repeated_seconds is None:
             return None
-        return self.detection_seconds + self.restart_seconds
+        return self.restart_seconds + self.repeated_seconds
 
 
 class Sample(BaseModel):
@@ -41,13 +40,18 @@ class Sample(BaseModel):
     date: str
     commit: str
     code_hash: str
-    """Identifies the product's code. Samples of one scheme are only combined if it is equal."""
+    """Identifies the product's code. Samples of DeepSeekJob are only combined if it is equal."""
     machine: str
+    """Samples are only combined if it is equal."""
+    offset_steps: int
+    """The faults were injected this many steps after a save of the script."""
+    step_seconds: float | None = None
+    """The mean time of a step before the first fault, with any automatic saves."""
     checkpoint_bytes: int | None = None
     save_seconds: float | None = None
     """The pause of the script's own save."""
     automatic_save_seconds: float | None = None
-    """The pause of the first automatic save that reuses memory, as the status reports it."""
+    """The pause of an automatic save, as the status reports it."""
     recoveries: list[Recovery] = []
     error: str | None = None
     """The reason why the remaining faults were not measured."""

@@ -30,7 +30,6 @@ class Inputs:
     train_file: str
     metrics_dir: str
     frozen_module: str
-    first_save_step: int
     block_size: int = 128
 
 
@@ -52,13 +51,10 @@ class MetricsLog(TrainerCallback):  # type: ignore[misc]
 
 
 class FirstSave(TrainerCallback):  # type: ignore[misc]
-    """Saves once early in the run, which shows that saving works."""
-
-    def __init__(self, step: int) -> None:
-        self.step = step
+    """Saves after the first step, which shows that saving works."""
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if state.global_step == self.step:
+        if state.global_step == 1:
             control.should_save = True
 
 
@@ -90,7 +86,7 @@ def train() -> None:
         data_collator=default_data_collator,
         callbacks=[
             MetricsLog(f"{inputs.metrics_dir}/rank-{arguments.process_index}.jsonl"),
-            FirstSave(inputs.first_save_step),
+            FirstSave(),
         ],
     )
     trainer.train(resume_from_checkpoint=last_checkpoint)

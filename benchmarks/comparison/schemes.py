@@ -23,7 +23,7 @@ PATIENCE = float(os.environ.get("PATIENCE", "1"))
 """The factor for all timeouts. A busy host needs more than 1, and its results are not published."""
 TIMEOUT_SECONDS = round(15 * PATIENCE)
 """The time without progress after which every scheme is configured to give up on a step."""
-AUTOMATIC_INTERVAL_SECONDS = round(16 * PATIENCE)
+AUTOMATIC_INTERVAL_SECONDS = round(10 * PATIENCE)
 """The default interval would be minutes long. This one only leaves time to copy each save to the other pod."""
 NAME = "train"
 FIRST_POD = f"{NAME}-0.{NAME}"
@@ -45,10 +45,8 @@ main()
 @dataclass(frozen=True)
 class Scheme:
     build: Callable[[Workload], list[Resource]]
-    faults: tuple[Fault, ...] = (Fault.LOST_NODE, Fault.CRASH, Fault.DRAIN, Fault.HANG)
+    faults: tuple[Fault, ...] = (Fault.LOST_NODE, Fault.CRASH, Fault.HANG, Fault.DRAIN)
     """Only the first fault finds a pod on the second node."""
-    samples: int = 1
-    """The number of jobs to measure. The schemes on which a target depends need a median."""
     spares: int = 0
     controllers: tuple[str, ...] = ()
 
@@ -160,15 +158,11 @@ def build_train_job(workload: Workload) -> list[Resource]:
 
 
 SCHEMES = {
-    "deepseekjob": Scheme(build_deepseekjob, samples=3),
-    "deepseekjob-spare": Scheme(
-        partial(build_deepseekjob, spares=1), (Fault.LOST_NODE, Fault.DRAIN), samples=3, spares=1
-    ),
-    "torchrun": Scheme(build_torchrun, samples=3),
+    "deepseekjob": Scheme(build_deepseekjob),
+    "deepseekjob-spare": Scheme(partial(build_deepseekjob, spares=1), (Fault.LOST_NODE, Fault.DRAIN), spares=1),
+    "torchrun": Scheme(build_torchrun),
     "nvrx": Scheme(build_nvrx),
     "dlrover": Scheme(build_dlrover),
-    "jobset": Scheme(build_job_set, controllers=("jobset",)),
     "kubeflow-trainer": Scheme(build_train_job, controllers=("jobset", "trainer")),
+    "jobset": Scheme(build_job_set, controllers=("jobset",)),
 }
-DEFAULT_SCHEMES = ("deepseekjob", "deepseekjob-spare", "torchrun")
-"""The targets depend on these."""

@@ -19,8 +19,10 @@ SHARED = Path("/var/tmp/deepseekjob-comparison")
 MODEL = SHARED / "model"
 OUTPUT = SHARED / "output"
 METRICS = SHARED / "metrics"
-SAVE_STEP = 10
-"""The only step that the script saves by itself, so that no fault interrupts such a save."""
+SAVE_STEPS = 180
+"""The script saves after its first step, and then at each multiple of this."""
+OFFSETS = (SAVE_STEPS // 2, SAVE_STEPS // 6, 5 * SAVE_STEPS // 6)
+"""The steps from a save to the faults of each sample. They are the middles of the interval's thirds."""
 WIDTH = 32
 POSITIONS = 2**23
 """The table of position embeddings has 1 GiB. It is frozen and a step reads few of its rows, so steps stay cheap."""
@@ -84,8 +86,8 @@ class Workload:
             "output_dir": OUTPUT,
             "per_device_train_batch_size": 64,
             "max_steps": 1_000_000,
-            "first_save_step": SAVE_STEP,
-            "save_steps": 100_000,
+            "save_steps": SAVE_STEPS,
+            "save_total_limit": 2,
             "use_cpu": True,
             "ddp_backend": "gloo",
             "ddp_find_unused_parameters": False,
@@ -122,5 +124,10 @@ class Workload:
                 else:
                     self.save_seconds.append(entry["at"] - self.steps[-1].at)
 
+    def compute_step_seconds(self) -> float:
+        """Return the mean time of the steps since the script's last save. Call this in the first attempt."""
+        steps = self.steps[-(self.steps[-1].number % SAVE_STEPS) + 1 :]
+        return (steps[-1].at - steps[0].at) / (len(steps) - 1)
+
     def count_checkpoint_bytes(self) -> int:
-        return sum(file.stat().st_size for file in (OUTPUT / f"checkpoint-{SAVE_STEP}").iterdir())
+        return sum(file.stat().st_size for file in (OUTPUT / "checkpoint-1").iterdir())

@@ -1,63 +1,74 @@
 """Test that the comparison publishes only what its samples and its model support."""
 
+from typing import Any
+
 import pytest
 
 from benchmarks.comparison import model, report
-from benchmarks.comparison.__main__ import add_sample, count_complete_samples, plan_jobs
+from benchmarks.comparison.__main__ import add_sample, is_measured, plan_jobs, select_current_samples
 from benchmarks.comparison.results import Fault, Recovery, Results, Sample
+from benchmarks.comparison.workloads import OFFSETS
 from tests.support import ROOT
 
 
-def build_sample(scheme: str, restart_seconds: float | None = 1, code_hash: str = "") -> Sample:
-    recoveries = [
-        Recovery(fault=fault, detection_seconds=1, restart_seconds=restart_seconds, waited_seconds=75)
-        for fault in Fault
-    ]
-    return Sample(
-        scheme=scheme,
-        date="",
-        commit="",
-        code_hash=code_hash,
-        machine="",
-        checkpoint_bytes=10**9,
-        save_seconds=1,
-        recoveries=recoveries,
-    )
+def build_samples(scheme: str, *restarts_seconds: float | None, repeated_seconds: float = 0) -> list[Sample]:
+    samples = []
+    for offset_steps, seconds in zip(OFFSETS, restarts_seconds, strict=False):
+        times: dict[str, Any] = {"restart_seconds": seconds, "repeated_seconds": repeated_seconds}
+        recoveries = [Recovery(fault=fault, offset_steps=offset_steps, **times) for fault in Fault]
+        origin: dict[str, Any] = {"date": "", "commit": "", "code_hash": "", "machine": ""}
+        samples.append(Sample(scheme=scheme, offset_steps=offset_steps, recoveries=recoveries, **origin))
+    return samples
 
 
 def render(*samples: Sample) -> str:
-    return report.render_pages(Results(rates=report.read_rates(), samples=list(samples)))[
-        "docs/measurements/comparison.md"
-    ]
+    return report.render_measurements(Results(rates=report.read_rates(), samples=list(samples)))
 
 
-def test_targets_use_the_median_and_include_the_detection() -> None:
-    ours = [build_sample(report.OURS, seconds) for seconds in (9, 10, 70)]
-    text = render(*ours, build_sample(report.WITH_SPARE, 15), build_sample(report.TORCHRUN, 20))
-    assert "| DeepSeekJob | drain | at most 0.75 | 0.52: met |" in text
-    assert "| DeepSeekJob with a spare | lost node | at most 0.75 | 0.76: **missed** |" in text
-    assert "| hang | DeepSeekJob | 3 of 3 | 11.0 s (10.0 to 71.0) | 1.0 s (1.0 to 1.0) | 10.0 s (9.0 to 70.0) |" in text
-    assert "Not run: NVRx, DLRover, JobSet, Kubeflow Trainer." in text
+def test_loss_is_the_mean_with_the_repeated_steps() -> None:
+    ours = build_samples(report.OURS, 9, 10, 41, repeated_seconds=2)
+    torchrun = build_samples(report.TORCHRUN, 15, 15, 15, repeated_seconds=10)
+    assert "| drain | 22.0 s | 25.0 s (torchrun) | met |" in render(*ours, *torchrun)
+    text = render(*ours, *torchrun, *build_samples("nvrx", 20, 20, 20))
+    assert "| drain | 22.0 s | 20.0 s (NVRx) | **missed** |" in text
+    assert "| hang | DeepSeekJob | 3 of 3 | 22.0 s (11.0 to 43.0) | 20.0 s (9.0 to 41.0) | 2.0 s (2.0 to 2.0) |" in text
+    assert "Not run: DeepSeekJob with a spare, DLRover, JobSet, Kubeflow Trainer." in text
+
+
+def test_scheme_without_every_offset_is_not_compared() -> None:
+    text = render(*build_samples(report.OURS, 1, 1), *build_samples(report.TORCHRUN, 20, 20, 20))
+    assert "| drain | not measured | not measured | not measured |" in text
 
 
 def test_one_failed_recovery_misses_the_target() -> None:
-    text = render(build_sample(report.OURS), build_sample(report.OURS, None), build_sample(report.TORCHRUN, 20))
-    assert "| drain | at most 0.75 | did not always recover: **missed** |" in text
-    assert "| lost node | at most 0.75 | not measured |" in text
+    text = render(*build_samples(report.OURS, 1, None), *build_samples(report.TORCHRUN, 20, 20, 20))
+    assert "| drain | did not always recover | not measured | **missed** |" in text
     assert "| drain | DeepSeekJob | 1 of 2 |" in text
 
 
-def test_schemes_take_turns_and_have_one_extra_job() -> None:
-    assert plan_jobs({"a": 3, "b": 1}) == list("ababaa")
+def test_schemes_take_turns_at_the_same_offsets() -> None:
+    assert plan_jobs(["a", "b"])[:4] == [("a", OFFSETS[0]), ("b", OFFSETS[0]), ("a", OFFSETS[1]), ("b", OFFSETS[1])]
 
 
-def test_samples_of_other_code_are_replaced_and_do_not_count() -> None:
-    old = build_sample("a", code_hash="old")
-    peer = build_sample("b", code_hash="old")
-    new = build_sample("a")
+def test_samples_of_another_host_or_of_our_older_code_are_dropped() -> None:
+    samples = [*build_samples(report.OURS, 1), *build_samples(report.TORCHRUN, 1)]
+    assert select_current_samples(samples, "", "") == samples
+    assert select_current_samples(samples, "", "new code") == samples[1:]
+    assert select_current_samples(samples, "another host", "") == []
+
+
+def test_incomplete_sample_is_replaced() -> None:
+    new, other = build_samples("a", 1, 1)
     incomplete = new.model_copy(update={"error": "a timeout"})
-    assert add_sample([old, peer, incomplete], new) == [peer, incomplete, new]
-    assert count_complete_samples([old, peer, incomplete, new], "a", "") == 1
+    assert not is_measured([incomplete, other], "a", new.offset_steps)
+    assert add_sample([incomplete, other], new) == [other, new]
+
+
+def test_model_gives_torchrun_the_optimal_interval() -> None:
+    job, rates, failure_seconds = model.JOBS[0], report.read_rates(), 24 * 3600
+    outcome = model.find_best_outcome(model.model_torchrun, job, rates, failure_seconds)
+    optimum = (2 * job.get_own_pause_seconds(rates) * failure_seconds) ** 0.5
+    assert outcome.own_interval_seconds == pytest.approx(optimum, abs=60)
 
 
 @pytest.mark.parametrize(
@@ -67,7 +78,7 @@ def test_samples_of_other_code_are_replaced_and_do_not_count() -> None:
 def test_model_fits_saves_between_the_scripts_own(
     interval_seconds: float, gap_seconds: float, count: int, repeated_seconds: float
 ) -> None:
-    saves = model.MemorySaves(1, interval_seconds, gap_seconds)
+    saves = model.MemorySaves(1, interval_seconds, gap_seconds, 3600)
     assert (saves.count, saves.repeated_seconds) == (count, repeated_seconds)
 
 
