@@ -2,6 +2,7 @@
 
 import gc
 import os
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -35,3 +36,13 @@ def pytest_collection_finish() -> None:
 def pytest_unconfigure() -> None:
     """Let the interpreter collect the frozen objects at exit. Otherwise, extension modules report them as leaks."""
     gc.unfreeze()
+
+
+@pytest.fixture(autouse=True)
+def forget_place() -> Iterator[None]:
+    """A local command that a test calls in this process must not change the wording for the next test."""
+    from ciuic_cli.common.console import is_local  # The import reads COLUMNS, so it must follow the removal above.
+
+    token = is_local.set(False)
+    yield
+    is_local.reset(token)

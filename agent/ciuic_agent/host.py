@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import ciuic
+from ciuic_api.installation import INSTALL_FOR_CUDA_12, INSTALL_FOR_DRIVER
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE
 
@@ -55,6 +56,10 @@ class Host(ABC):
     @abstractmethod
     def find_trainer_python(self, environ: Mapping[str, str]) -> str:
         """Return the interpreter of the built-in trainer."""
+
+    @abstractmethod
+    def describe_older_torch(self, cuda_major: int) -> str:
+        """Return the advice to get a PyTorch that is built for this version of CUDA."""
 
     @abstractmethod
     def prepare_packages(self, scratch_dir: Path) -> Path:
@@ -102,6 +107,9 @@ class Pod(Host):
     def find_trainer_python(self, environ: Mapping[str, str]) -> str:
         return shutil.which(TRAINER_PYTHON) or shutil.which("python", path=environ.get("PATH", os.defpath)) or "python3"
 
+    def describe_older_torch(self, cuda_major: int) -> str:
+        return f"use an image built for CUDA {cuda_major}"
+
     def prepare_packages(self, scratch_dir: Path) -> Path:
         return PACKAGES_DIR
 
@@ -141,6 +149,10 @@ class Machine(Host):
 
     def find_trainer_python(self, environ: Mapping[str, str]) -> str:
         return sys.executable
+
+    def describe_older_torch(self, cuda_major: int) -> str:
+        command = INSTALL_FOR_CUDA_12 if cuda_major == 12 else INSTALL_FOR_DRIVER
+        return f"install PyTorch for CUDA {cuda_major} with `{command}`"
 
     def prepare_packages(self, scratch_dir: Path) -> Path:
         """Create a directory with only `ciuic`. pip puts it beside our dependencies, which must not hide the user's."""

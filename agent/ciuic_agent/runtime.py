@@ -119,8 +119,7 @@ class Runtime:
                 if exit_code is not None:
                     if self.pod.config.has_cache_disk and (exit_code == 0 or self.pod.is_terminating):
                         await asyncio.to_thread(self.pod.launcher.free_snapshot_disk)  # It outlives the pod.
-                    if self._host.frees_held_saves:
-                        await asyncio.to_thread(self._checkpoints.free_hidden_files)
+                    await asyncio.to_thread(self._checkpoints.free_hidden_files)
                     return exit_code
                 self.runner.collect_diagnostics()
                 if self._reporter.poll_urgent_change():

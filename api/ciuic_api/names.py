@@ -104,7 +104,7 @@ def localize_commands(text: str) -> str:
 
     def rewrite(command: re.Match[str]) -> str:
         arguments = re.sub(r" (-n local|--local)\b", "", command[2])
-        return f"deepseekjob {command[1]}{LOCAL_OPTION}{arguments}"
+        return f"deepseekjob {command[1]}{arguments}"
 
     return _PLUGIN_COMMAND.sub(rewrite, text)
 

@@ -13,6 +13,8 @@ bypassed the agent's writer, as a crash of the interpreter does. They have no po
 import re
 from typing import NamedTuple
 
+NOTICE_PREFIX = "notice from "
+"""The built-in trainer begins a library's deprecation notice with this. Only the log shows such a line."""
 AGENT_PREFIX = "[agent] "
 UNFINISHED_SUFFIX = " (updating)"
 LINES_PER_MARKER = 1000

@@ -409,8 +409,8 @@ GPU_OUT_OF_MEMORY = Signature(
     Scope.SPEC,
     Text("The job needs more memory than the GPU has.", "任务所需的显存超过了 GPU 的容量。"),
     Text(
-        "Lower the micro-batch size or the sequence length, or shard the model over more GPUs.",
-        "请减小 micro-batch 大小或序列长度，或将模型切分到更多 GPU 上。",
+        "Use QLoRA for a fine-tune, lower the micro-batch size or the sequence length, or use more GPUs.",
+        "微调时可使用 QLoRA；也可以减小 micro-batch 大小或序列长度，或使用更多 GPU。",
     ),
     pattern=r"(?:CUDA|HIP|NPU)(?: (?:driver )?[Ee]rror:|\]:)? out of memory|Cuda failure (?:2 )?'out of memory'"
     r"|CUDA_ERROR_OUT_OF_MEMORY|CU(?:BLAS|DNN)_STATUS_ALLOC_FAILED",
@@ -421,8 +421,7 @@ GPU_MEMORY_OCCUPIED = Signature(
     Scope.NODE,
     Text("Something other than the job's ranks occupies the GPU's memory.", "GPU 显存被任务 rank 之外的进程占用。"),
     Text(
-        "Find that process with nvidia-smi on the node."
-        " If the GPU is shared on purpose, limit the memory of each user.",
+        "Find that process with nvidia-smi. If the GPU is shared on purpose, limit the memory of each user.",
         "请在该节点上用 nvidia-smi 找到该进程。如果该 GPU 是有意共享的，请限制每个使用者的显存。",
     ),
     symptom="Out of GPU memory, and NVML showed a quarter or more in use while no rank was running",
@@ -599,6 +598,20 @@ FILE_ONLY_IN_FIRST_POD = Signature(
         "请在每个 Pod 中创建该文件（例如以 LOCAL_RANK 而不是 RANK 为 0 作为条件），或将其写入所有 Pod 都挂载的存储卷。",
     ),
     symptom="`FileNotFoundError` for a path that exists in pod 0",
+)
+OUTPUT_DIRECTORY_IN_USE = Signature(
+    "OutputDirectoryInUse",
+    Scope.SPEC,
+    Text("The script refuses an output directory that it has used before.", "脚本拒绝使用已有内容的输出目录。"),
+    Text(
+        "Add the script's option to overwrite or resume, such as --overwrite_output_dir, to the command. A restart does"
+        " not empty a directory on a volume or on your machine.",
+        "请在命令中加上脚本的覆盖或续训选项，例如 --overwrite_output_dir。重启不会清空存储卷或本机上的目录。",
+    ),
+    pattern=r"(?i)(?:output|model|save|log|experiment)[ _]?(?:dir|directory|folder)\b.{0,300}?"
+    r"\b(?:already exists|is not empty)",
+    symptom="`Output directory (out) already exists and is not empty`",
+    states_cause=True,
 )
 COMMAND_NOT_FOUND = Signature(
     "CommandNotFound",

@@ -1,76 +1,90 @@
-"""The entry point of `deepseekjob` and `kubectl deepseek`. It registers the subcommands and prints their errors."""
+"""The entry points. `deepseekjob` works on this machine, and `kubectl deepseek` in a cluster.
 
+Both have the same subcommands, and `views/places.py` says which of them each one shows.
+"""
+
+import importlib
 import sys
+from collections.abc import Collection
 from io import TextIOWrapper
-from typing import Any
+from typing import Annotated, Any
 
 import typer
 
 from deepseekjob.errors import ClientError
 
-from .commands import (
-    chaos,
-    checkpoints,
-    convert,
-    dashboard,
-    delete,
-    diagnostics,
-    doctor,
-    download,
-    lifecycle,
-    logs,
-    lr,
-    nodes,
-    run,
-    selftest,
-    shell,
-    status,
-)
-from .commands.options import Context, Kubeconfig, Namespace, expand_option_groups
-from .common.console import print_error, show_notices
+from .commands.options import Context, Kubeconfig, Namespace, expand_option_groups, print_version
+from .common.console import is_local, print_error, show_notices
 from .completion import complete
-from .views.help_pages import PROGRAM, MainPage, RunPage, complete_help_pages
+from .views.help_pages import ClusterPage, MachinePage, MainPage, RunPage, StartPage
 
-app = typer.Typer(
-    name="kubectl-deepseek",
-    cls=MainPage,
-    help="Run, monitor and manage DeepSeekJobs.",
-    no_args_is_help=True,
-    add_completion=False,
-    context_settings={"help_option_names": ["-h", "--help"]},
-    pretty_exceptions_enable=False,
-)
-app.command("run", cls=RunPage, context_settings={"allow_interspersed_args": False})(run.run_project)
-app.command("list")(status.list_jobs)
-app.command("status")(status.show_status)
-app.command("dashboard")(dashboard.serve_dashboard)
-app.command("logs")(logs.show_logs)
-app.command("diagnostics")(diagnostics.show_diagnostics)
-app.command("exec")(shell.execute_command)
-app.command("doctor")(doctor.run_doctor)
-app.command("convert")(convert.convert_file)
-app.command("wait")(lifecycle.wait_for_jobs)
-app.command("stop")(lifecycle.stop_jobs)
-app.command("resume")(lifecycle.resume_jobs)
-app.command("restart")(lifecycle.restart_job)
-app.command("delete")(delete.delete_jobs)
-app.command("download")(download.download_results)
-app.command("avoid-node")(lifecycle.avoid_node)
-app.command("nodes")(nodes.manage_nodes)
-app.command("selftest")(selftest.run_selftest)
-app.command("chaos")(chaos.inject_fault)
-app.add_typer(checkpoints.app, name="checkpoints")
-app.command("lr")(lr.plot_learning_rate)
-app.command("version")(doctor.show_version)
-for registered in (*app.registered_commands, *checkpoints.app.registered_commands):
-    assert registered.callback is not None
-    registered.callback = expand_option_groups(registered.callback)
-complete_help_pages(app)
-show_notices()
+COMMANDS = {
+    "finetune": "finetune.fine_tune",
+    "chat": "chat.start_chat",
+    "run": "run.run_project",
+    "list": "status.list_jobs",
+    "status": "status.show_status",
+    "dashboard": "dashboard.serve_dashboard",
+    "logs": "logs.show_logs",
+    "diagnostics": "diagnostics.show_diagnostics",
+    "exec": "shell.execute_command",
+    "doctor": "doctor.run_doctor",
+    "convert": "convert.convert_file",
+    "wait": "lifecycle.wait_for_jobs",
+    "stop": "lifecycle.stop_jobs",
+    "resume": "lifecycle.resume_jobs",
+    "restart": "lifecycle.restart_job",
+    "delete": "delete.delete_jobs",
+    "download": "download.download_results",
+    "avoid-node": "lifecycle.avoid_node",
+    "nodes": "nodes.manage_nodes",
+    "selftest": "selftest.run_selftest",
+    "chaos": "chaos.inject_fault",
+    "checkpoints": "checkpoints.app",
+    "lr": "lr.plot_learning_rate",
+    "version": "doctor.show_version",
+}
+"""The function or the group of each subcommand, in the package `commands`."""
+PAGES = {"run": RunPage, "finetune": StartPage}
 
 
-@app.callback()
-@checkpoints.app.callback()
+def build_app(page: type[MainPage], names: Collection[str] = COMMANDS) -> typer.Typer:
+    """Return the program with this main page. Only the subcommands in `names` are imported."""
+    app = typer.Typer(
+        cls=page,
+        no_args_is_help=True,
+        add_completion=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
+        pretty_exceptions_enable=False,
+    )
+    app.callback()(apply_main_options)
+    for name in names:
+        module, _, attribute = COMMANDS[name].partition(".")
+        command = getattr(importlib.import_module(f"ciuic_cli.commands.{module}"), attribute)
+        if isinstance(command, typer.Typer):
+            group = typer.Typer(help=command.info.help, no_args_is_help=True, callback=apply_global_options)
+            for entry in command.registered_commands:
+                assert entry.callback is not None
+                group.command(entry.name)(expand_option_groups(entry.callback))
+            app.add_typer(group, name=name)
+        else:
+            app.command(name, cls=PAGES.get(name))(expand_option_groups(command))
+    show_notices()
+    return app
+
+
+def apply_main_options(
+    invocation: typer.Context,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+    version: Annotated[
+        bool, typer.Option("--version", help="Show the version and exit.", is_eager=True, callback=print_version)
+    ] = False,
+) -> None:
+    apply_global_options(invocation, namespace, context, kubeconfig)
+
+
 def apply_global_options(
     invocation: typer.Context, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
 ) -> None:
@@ -86,15 +100,27 @@ def apply_global_options(
 
 def print_completions() -> None:
     """The entry point of `kubectl_complete-deepseek`."""
-    print(*complete(typer.main.get_command(app), sys.argv[1:]), sep="\n")
+    print(*complete(typer.main.get_command(build_app(ClusterPage)), sys.argv[1:]), sep="\n")
 
 
-def main() -> None:
+def run_on_machine() -> None:
+    """The entry point of `deepseekjob`."""
+    is_local.set(True)
+    _run(MachinePage)
+
+
+def run_in_cluster() -> None:
+    """The entry point of `kubectl deepseek`."""
+    _run(ClusterPage)
+
+
+def _run(page: type[MainPage]) -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")  # The terminal's encoding may lack some characters.
+    requested = [name for name in sys.argv[1:2] if name in COMMANDS]
     try:
-        app(prog_name=PROGRAM)
+        build_app(page, requested or COMMANDS)(prog_name=page.place.program)
     except ClientError as error:
         print_error(str(error))
         sys.exit(1)
@@ -108,4 +134,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_in_cluster()

@@ -26,7 +26,9 @@ def complete(root: Any, words: Sequence[str]) -> list[str]:
         flag, _, incomplete = incomplete.partition("=")
         pending = _get_options(command).get(flag)
     if pending is None and incomplete.startswith("-"):
-        candidates = [f"{flag}\t{option.help or ''}" for flag, option in _get_options(command).items()]
+        candidates = [
+            f"{flag}\t{option.help or ''}" for flag, option in _get_options(command).items() if not option.hidden
+        ]
     elif pending is None and hasattr(command, "commands"):
         candidates = [f"{name}\t{child.get_short_help_str(80)}" for name, child in command.commands.items()]
     else:

@@ -19,11 +19,10 @@ from deepseekjob.errors import (
     ApiRejectedError,
     ApiUnreachableError,
     ClientError,
-    JobFailedError,
     NotFoundError,
     WaitTimeoutError,
 )
-from deepseekjob.job import Job
+from deepseekjob.job import Job, JobFailedError
 from deepseekjob.project.task import Task
 
 __all__ = [

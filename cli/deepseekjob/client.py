@@ -44,7 +44,7 @@ class Client:
             context: The name of a context in the kubeconfig. The default is the current context.
             kubeconfig: The path of the kubeconfig. The default is the variable KUBECONFIG, then ~/.kube/config, and
                 then the service account of the pod in which the program runs.
-            local: If true, the client finds the runs of `deepseekjob run --local` instead. It cannot start one.
+            local: If true, the client finds the runs of `deepseekjob run` instead. It cannot start one.
 
         Raises:
             ClientError: There is no usable kubeconfig.

@@ -1,10 +1,5 @@
 """The errors of the client. The plugin prints them without a traceback."""
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from deepseekjob.cluster.job_summary import JobSummary
-
 
 class ClientError(Exception):
     """The base class of all errors of the client. It is also raised itself, for example for an invalid task.
@@ -39,12 +34,3 @@ class ApiRejectedError(ClientError):
 
 class WaitTimeoutError(ClientError):
     """`Job.wait` or `Job.poll` has reached its time limit. The job is not affected, so you can wait again."""
-
-
-class JobFailedError(ClientError):
-    """`Job.wait` has found that the job has failed or was stopped."""
-
-    def __init__(self, message: str, status: "JobSummary") -> None:
-        super().__init__(message)
-        self.status = status
-        """The job's final status. `status.problem` has the cause of a failure and its remedy."""

@@ -19,7 +19,6 @@ from deepseekjob.errors import (
     ApiRejectedError,
     ApiUnreachableError,
     ClientError,
-    JobFailedError,
     NotFoundError,
     WaitTimeoutError,
 )
@@ -28,6 +27,15 @@ from deepseekjob.manifests.rejections import explain_rejection
 POLL_SECONDS = 1.0
 OUTAGE_SECONDS = 600.0
 """A wait continues for this long while the API server is unreachable."""
+
+
+class JobFailedError(ClientError):
+    """`Job.wait` has found that the job has failed or was stopped."""
+
+    def __init__(self, message: str, status: JobSummary) -> None:
+        super().__init__(message)
+        self.status = status
+        """The job's final status. `status.problem` has the cause of a failure and its remedy."""
 
 
 class Job:

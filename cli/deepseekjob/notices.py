@@ -4,16 +4,11 @@ They often quote a job, whose text must not give commands to a terminal.
 """
 
 import logging
-import re
 from collections.abc import Sequence
 
+from ciuic_api.terminal import remove_controls
+
 logger = logging.getLogger("deepseekjob")
-_CONTROLS = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-
-
-def remove_controls(text: str) -> str:
-    """Remove colors, cursor movements and all control characters except tabs and newlines."""
-    return _CONTROLS.sub("", text)
 
 
 def report_hint(text: str) -> None:

@@ -12,8 +12,8 @@ import typer.main
 import yaml
 
 from ciuic_api.spec.job import JobSpec
-from ciuic_cli.__main__ import app
 from tests.support import ROOT
+from tests.support.cli_apps import app, machine_app
 from tests.support.documentation import SAMPLES, TEXTS, complete_spec, extract_script
 
 GUIDES = sorted({Path(page).name for page in TEXTS if page.startswith(("docs/guides/", "docs/zh/guides/"))})
@@ -88,18 +88,19 @@ def test_guide_shows_the_manifest_with_the_tricks() -> None:
     assert manifest in TEXTS["docs/guides/articles.md"]
 
 
-def test_documented_cli_options_exist() -> None:
-    commands: dict[str, Any] = vars(typer.main.get_command(app))["commands"]
+@pytest.mark.parametrize("program", ["kubectl deepseek", "deepseekjob"])
+def test_documented_cli_options_exist(program: str) -> None:
+    commands = vars(typer.main.get_command(machine_app if program == "deepseekjob" else app))["commands"]
     texts = [text.replace("\\\n", " ") for text in TEXTS.values()]  # Join continued lines.
-    documented = [line for text in texts for line in re.findall(r"kubectl deepseek ([^`#|&\n]+)", text)]
+    documented = [line for text in texts for line in re.findall(rf"(?m)(?:^|`|\| ){program} ([^`#|&\n]+)", text)]
     assert len(documented) > 10
     for line in documented:
         name, *arguments = re.sub(r"^-n \S+ ", "", line).partition(" -- ")[0].split()
         command = commands[name]
         if arguments and hasattr(command, "commands"):
             command = command.commands.get(arguments[0], command)
-        options = {option for parameter in command.params for option in parameter.opts} | {"--help"}
-        assert {word for word in arguments if word.startswith("-")} <= options, line
+        options = {option for entry in command.params if not entry.hidden for option in entry.opts} | {"--help", "--"}
+        assert {word.partition("=")[0] for word in arguments if word.startswith("-")} <= options, line
 
 
 def test_documented_image_tags_match_the_chart_version() -> None:

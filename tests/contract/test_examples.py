@@ -94,8 +94,8 @@ def test_readme_shows_the_first_recipe(page: str) -> None:
 
 
 def test_recipes_are_estimated_with_the_published_parameter_counts() -> None:
-    counts = [recipe.plan()[0].model.dimensions().parameters for recipe in RECIPES]
-    assert counts == [7_615_616_512, 7_615_616_512, 32_763_876_352, 15_706_484_224]
+    counts = {recipe.plan()[0].model.dimensions().parameters for recipe in RECIPES}
+    assert counts == {7_615_616_512, 14_770_033_664, 32_763_876_352, 15_706_484_224}
 
 
 @pytest.mark.parametrize(("file", "document"), JOBS, ids=[name for name, _ in JOBS])

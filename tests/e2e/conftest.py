@@ -61,7 +61,7 @@ def deepseek(governed: GovernedNamespace | None, kubeconfig: Path, tmp_path_fact
     kubeconfig = governed.kubeconfig if governed else kubeconfig
     directory = tmp_path_factory.mktemp("plugin")
     plugin = directory / "kubectl-deepseek"
-    plugin.write_text(f"#!{sys.executable}\nfrom ciuic_cli.__main__ import main\nmain()\n")
+    plugin.write_text(f"#!{sys.executable}\nfrom ciuic_cli.__main__ import run_in_cluster\nrun_in_cluster()\n")
     plugin.chmod(0o755)
     environment = {"PATH": f"{directory}:{os.environ['PATH']}", "KUBECONFIG": str(kubeconfig)}
     environment["CIUIC_TRUSTED_STORES"] = jobs.S3_ENDPOINT  # This saves a temporary pod for each command.

@@ -127,7 +127,7 @@ def test_log_rules_detect_matching_and_missing_lines(apply: Apply, deepseek: Com
         return deepseek("diagnostics", "beats", "-n", namespace, check=False).stdout
 
     wait_until(
-        "the operator has recorded them", lambda: "from 2 pods: the operator's" in read_diagnostics(), read_diagnostics
+        "the operator has recorded them", lambda: "from 2 pods: the summary" in read_diagnostics(), read_diagnostics
     )
 
 

@@ -3,6 +3,7 @@ stops."""
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import TrainingJob
 from tests.support.fakes.hub import serve_mirror
+from tests.support.kube_objects import job_class
 
 pytestmark = pytest.mark.suite("pods")
 EXAMPLE = yaml.safe_load((ROOT / "deploy/examples/fine-tune.yaml").read_text())
@@ -122,3 +124,23 @@ def test_lora_example(fine_tune: FineTune, export_format: str) -> None:
     example = jobs.merge(LORA_EXAMPLE, {"spec": {"training": {"export": {"format": export_format}}}})
     exported = fine_tune(pretrained, {}, example)
     assert_taught_answer(exported, "5.", base=pretrained if export_format == "Adapter" else None)
+
+
+def test_finetune_uploads_its_data_and_an_adapter_and_continues_when_repeated(
+    deepseek: Command, kubectl: Command, namespace: str, tmp_path: Path
+) -> None:
+    subprocess.run([sys.executable, "-m", "ciuic_trainer.commands.sample_model", tmp_path, "6"], check=True)
+    with serve_mirror(MODEL_ID, host=str(urlsplit(jobs.S3_ENDPOINT).hostname)) as mirror:
+        mirror.publish(tmp_path / "model")
+        variables = [{"name": "HF_ENDPOINT", "value": mirror.url}]
+        for resource in (jobs.SECRET, job_class(namespace, checkpoint=jobs.STORE, env=variables)):
+            kubectl("apply", "-n", namespace, "-f", "-", stdin=resource)
+        options = (str(tmp_path / "data.jsonl"), "-n", namespace, "--qlora", "--lr=0.005", "--sequence-length=128")
+        name = deepseek("finetune", MODEL_ID, *options, "--epochs=10", "--detach").stdout.strip()
+        job = TrainingJob(kubectl, namespace, name, {})
+        job.reach(5)
+        deepseek("stop", "-n", namespace, name)
+        assert "continues after step" in deepseek("finetune", MODEL_ID, *options, "--epochs=10").stdout
+        deepseek("download", "-n", namespace, name, str(tmp_path / "adapter"))
+        log = deepseek("finetune", str(tmp_path / "adapter"), *options, "--epochs=0.1").stdout
+    assert "model: the adapter " in log and float(re.findall(r"held-out loss (\S+)", log)[0]) < 5

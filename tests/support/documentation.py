@@ -8,7 +8,12 @@ from ciuic_api.spec.loader import load_documents
 from ciuic_api.training.spec import Training
 from tests.support import ROOT
 
-PAGES = [*sorted(ROOT.glob("README*.md")), ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [
+    *sorted(ROOT.glob("README*.md")),
+    ROOT / "cli/README.md",
+    ROOT / "CONTRIBUTING.md",
+    *sorted((ROOT / "docs").rglob("*.md")),
+]
 TEXTS = {str(page.relative_to(ROOT)): page.read_text() for page in PAGES}
 _ALL_SAMPLES = [
     (page, sample)

@@ -1,4 +1,4 @@
-"""Starts `deepseekjob run --local` as a user would, and reads its state."""
+"""Starts `deepseekjob` as a user would, and reads its state."""
 
 import os
 import signal
@@ -6,7 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 import psutil
@@ -14,7 +14,7 @@ import psutil
 from deepseekjob.cluster.job_summary import JobSummary, summarize_job
 from deepseekjob.cluster.machine import Machine
 
-PROGRAM = (sys.executable, "-m", "ciuic_cli")
+PROGRAM = (sys.executable, "-Pm", "deepseekjob")
 TIMEOUT_SECONDS = 240
 
 
@@ -71,19 +71,26 @@ class LocalRun:
         return list(psutil.Process(self.process.pid).children(recursive=True))
 
 
-@contextmanager
 def start_run(
     directory: Path,
     *arguments: str,
     name: str = "job",
     env: Mapping[str, str] | None = None,
     program: Sequence[str] = PROGRAM,
+) -> AbstractContextManager[LocalRun]:
+    """Start `run --name NAME ARGUMENTS` in a directory, and kill it when the block ends."""
+    return start_command(directory, name, "run", "--name", name, *arguments, env=env, program=program)
+
+
+@contextmanager
+def start_command(
+    directory: Path, name: str, *arguments: str, env: Mapping[str, str] | None = None, program: Sequence[str] = PROGRAM
 ) -> Iterator[LocalRun]:
-    """Start `run --local --name NAME ARGUMENTS` in a directory, and kill it when the block ends."""
+    """Do the same for any subcommand that starts the run `name`."""
     output = directory / f"{name}.out"
     with output.open("wb") as file:
         process = subprocess.Popen(
-            [*program, "run", "--local", "--name", name, *arguments],
+            [*program, *arguments],
             cwd=directory,
             env=build_environ(env),
             stdout=file,

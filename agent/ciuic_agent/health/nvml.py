@@ -16,6 +16,8 @@ from ciuic_api.wire.messages import GpuUsage, Throttle
 
 LOST_XID = 79
 """The driver reports this XID when a GPU has fallen off the bus."""
+RECOVERY_ACTION_FIELD = 230
+"""This is NVML_FI_DEV_GET_GPU_RECOVERY_ACTION. Axolotl pins a version of nvidia-ml-py that lacks the name."""
 UNAVAILABLE_GPU_ERRORS = (pynvml.NVML_ERROR_GPU_IS_LOST, pynvml.NVML_ERROR_RESET_REQUIRED, pynvml.NVML_ERROR_UNKNOWN)
 THROTTLE_MASKS = {
     Throttle.THERMAL: pynvml.nvmlClocksThrottleReasonSwThermalSlowdown
@@ -95,7 +97,7 @@ def _read_state(device: Any) -> GpuState:
         return GpuState(lost=True)
     recovery = 0
     try:
-        (field,) = pynvml.nvmlDeviceGetFieldValues(device, [pynvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION])
+        (field,) = pynvml.nvmlDeviceGetFieldValues(device, [RECOVERY_ACTION_FIELD])
         code = field.nvmlReturn
         if code == pynvml.NVML_SUCCESS and field.valueType == pynvml.NVML_VALUE_TYPE_UNSIGNED_INT:
             recovery = field.value.uiVal

@@ -92,7 +92,7 @@ def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume], host: Host 
         free = f"{format_bytes(volume.free_bytes)} of {format_bytes(volume.size_bytes)}"
         free_fraction = volume.free_bytes / volume.size_bytes
         if volume.is_node_disk:
-            message = f"has {free} left on its node's disk, and the kubelet evicts pods below 10%; free disk space"
+            message = f"has {free} left on its node's disk, and by default pods are evicted below 10%; free disk space"
             yield Headroom(
                 resource="node", free_fraction=free_fraction, threshold=MIN_NODE_FREE_FRACTION, message=message
             )
@@ -104,7 +104,7 @@ def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume], host: Host 
             location = f"in {volume.path}"
             threshold = MIN_FREE_FRACTION
             if volume.is_node_disk:
-                location = "on its node's disk, and the kubelet evicts pods below 5% free inodes"
+                location = "on its node's disk, and by default pods are evicted below 5%"
                 threshold = MIN_NODE_FREE_FRACTION
             yield Headroom(
                 resource=f"files {volume.path}",

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from ciuic_agent.host import get_host
+from ciuic_agent.host import Host, get_host
 from ciuic_agent.interpreter import is_python
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.preflight import Preflight, PreflightProblem, Severity
@@ -84,7 +84,7 @@ def check_software(config: AgentConfig, environ: Mapping[str, str]) -> Preflight
     if (interpreter := _inspect_python(config, environ)) is not None:
         facts |= {"Python": interpreter.version, **_read_package_versions(interpreter.path)}
         severity = Severity.ERROR if has_known_environment(config, environ) else Severity.WARNING
-        findings = _check_driver(facts.get("CUDA", ""), interpreter.driver_cuda, severity)
+        findings = _check_driver(facts.get("CUDA", ""), interpreter.driver_cuda, severity, get_host(config))
     return Preflight(findings=findings, facts={name: value for name, value in facts.items() if value})
 
 
@@ -135,7 +135,7 @@ def _read_package_versions(path: list[str]) -> dict[str, str]:
     return versions
 
 
-def _check_driver(cuda: str, driver_cuda: int, severity: Severity) -> tuple[PreflightProblem, ...]:
+def _check_driver(cuda: str, driver_cuda: int, severity: Severity, host: Host) -> tuple[PreflightProblem, ...]:
     """Compare major versions only, because a driver also runs newer minor versions of CUDA."""
     needed = int(cuda.partition(".")[0] or 0)
     supported = driver_cuda // 1000
@@ -147,7 +147,7 @@ def _check_driver(cuda: str, driver_cuda: int, severity: Severity) -> tuple[Pref
     message = (
         f"PyTorch needs CUDA {cuda}, but the NVIDIA driver only supports CUDA {supported}.{driver_cuda % 1000 // 10}"
     )
-    remedy = f"{upgrade}, or use an image built for CUDA {supported}"
+    remedy = f"{host.describe_older_torch(supported)}, or {upgrade}"
     return (PreflightProblem(code="DriverTooOld", message=message, remedy=remedy, severity=severity),)
 
 

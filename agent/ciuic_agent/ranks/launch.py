@@ -24,7 +24,7 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, parse_vendor
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_cpu import count_usable_cpus
-from ciuic_agent.host import get_host
+from ciuic_agent.host import MACHINE, get_host
 from ciuic_agent.interpreter import activate_packages, build_python_path
 from ciuic_agent.ranks import shell
 from ciuic_agent.ranks.caches import CacheVolume
@@ -421,6 +421,8 @@ class Launcher:
                 grace_seconds=config.grace_seconds,
                 dataset_dir=self._host.choose_dataset_dir(self.scratch_dir, self.disk_dir),
                 store=store,
+                kept_checkpoints=directive.keep.last,
+                is_local=self._host is MACHINE,
                 cache_bytes=config.cache_bytes,
                 log_dir=self.log_dir / f"attempt-{directive.attempt}",
             )
@@ -487,7 +489,9 @@ class Launcher:
         }
         if (interface := find_interface_name(self.address)) is not None:
             defaults["GLOO_SOCKET_IFNAME"] = (interface, "has the pod's IP; the host name may resolve to loopback")
-        if not self.command and "PYTORCH_ALLOC_CONF" not in self._environ:
+        # Some WSL2 and vGPU drivers lack the calls for this, and a flush in a single rank delays no other.
+        has_several_ranks = self._config.nodes * self._config.ranks_per_node > 1
+        if not self.command and has_several_ranks and "PYTORCH_ALLOC_CONF" not in self._environ:
             reason = "avoids a cache flush in every step when GPU memory is nearly full"
             defaults["PYTORCH_CUDA_ALLOC_CONF"] = ("expandable_segments:True", reason)
         defaults |= {variable.name: (variable.value, variable.reason) for variable in self.preflight_variables}

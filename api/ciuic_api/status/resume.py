@@ -51,9 +51,9 @@ class ResumeResult(Schema):
     attempt: int
     """The attempt that resumed."""
     outcome: ResumeOutcome = ResumeOutcome.PENDING
-    """Pending until training continues. Then Verified if the training state equals the saved one, Mismatch if it is
-    provably wrong, and Loaded if the checkpoint was loaded but its state cannot be compared or its data differs. Failed
-    if the script started at another step, and Unverified otherwise."""
+    """Pending until training continues. Then Verified if the weights and the optimizer match the save, Mismatch if they
+    are provably wrong, and Loaded if the checkpoint was loaded but they cannot be compared or its data differs. Failed
+    if the script started at another step, and Unverified otherwise. Other state of a script is not compared."""
     cause: Annotated[str | None, Truncated(CAUSE_MAX)] = None
     """The observation that the outcome is based on. The failure history omits it for Verified and Loaded."""
     step: int | None = None
@@ -65,7 +65,8 @@ class ResumeResult(Schema):
         """Return the outcome for a view that omits the cause."""
         if self.outcome is not ResumeOutcome.VERIFIED:
             return self.outcome
-        return f"{self.outcome} (data {'compared' if self.is_data_compared else 'not compared'})"
+        compared = "weights, optimizer and next batch" if self.is_data_compared else "weights and optimizer"
+        return f"{self.outcome} ({compared} match)"
 
 
 class ResumeStatus(ResumeResult):

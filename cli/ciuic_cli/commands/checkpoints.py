@@ -29,9 +29,11 @@ from deepseekjob.cluster.checkpoints import open_repository, parse_checkpoint
 from deepseekjob.cluster.job_summary import get_annotations, read_status
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.cluster.liveness import OperatorMonitor
+from deepseekjob.cluster.machine import require_trainer
 from deepseekjob.cluster.store import check_run_name
 from deepseekjob.cluster.store_pod import STORE_COMMAND, read_published, run_in_pod
 from deepseekjob.errors import ClientError
+from deepseekjob.project.datasets import is_local_model
 
 from .options import ClusterOptions, JobName, Output, RunOptions, format_options
 
@@ -148,9 +150,7 @@ def export_checkpoint(
     name: JobName,
     destination: Annotated[
         str,
-        typer.Argument(
-            help="pvc://CLAIM/DIRECTORY, s3://BUCKET/PREFIX or, with --local, a path. It must not exist yet."
-        ),
+        typer.Argument(help="pvc://CLAIM/DIRECTORY or s3://BUCKET/PREFIX. It must not exist yet."),
     ],
     step: Step = None,
     dtype: Annotated[
@@ -176,12 +176,18 @@ def export_checkpoint(
     run_options: RunOptions,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Export a checkpoint as a Hugging Face model or, for a custom script, as the files that it saved."""
+    """Export a checkpoint as a Hugging Face model, with any adapters merged, or as the files that a script saved."""
     volume, _, directory = destination.partition("://")[2].partition("/")
+    if cluster_options.local and (image or destination.startswith(PVC_SCHEME)):
+        raise ClientError(
+            "a local export runs on this machine; name a directory or s3://BUCKET/PREFIX, without --image"
+        )
     if cluster_options.local and "://" not in destination:
-        destination = str(Path(destination).absolute())
+        destination = str(Path(destination).expanduser().absolute())
     elif not re.fullmatch(CHECKPOINT_URI_PATTERN, destination) or not is_plain_path(directory.rstrip("/")):
         raise ClientError(f"the destination is {destination!r}; use pvc://CLAIM/DIRECTORY or s3://BUCKET/PREFIX")
+    if cluster_options.local and pretrained and is_local_model(pretrained, Path.cwd()):
+        pretrained = str(Path(pretrained).expanduser().resolve())
     requested = parse_checkpoint(step)
     arguments = [destination, f"--checkpoint={requested}"]
     claims = {}
@@ -201,7 +207,9 @@ def export_checkpoint(
     program: tuple[str, ...] = (*STORE_COMMAND, "export")
     if manifest.compatibility_key:  # Only the built-in trainer has one.
         program = MODEL_EXPORT_COMMAND
-        if not cluster.is_local:
+        if cluster.is_local:
+            require_trainer()
+        else:
             image = image or read_published(cluster, names.ANNOTATION_TRAINER_IMAGE)
     elif model_options or image:
         raise ClientError(

@@ -16,7 +16,7 @@ from ciuic_api.gpu_recovery import REQUIRED_REMEDIES, Remedy
 from ciuic_api.plurals import format_count
 from ciuic_api.records import Incident, StackGroup
 from ciuic_api.stacks import group_stacks
-from ciuic_cli.common.console import out, print_hint, print_warning
+from ciuic_cli.common.console import is_local, out, print_hint, print_warning
 from ciuic_cli.common.output import OutputFormat, print_data
 from deepseekjob.cluster.diagnostics import (
     Diagnostics,
@@ -101,12 +101,12 @@ def _find_diagnostics(cluster: Cluster, job: Json) -> Diagnostics:
 
 def _explain_missing(incident: Incident, records_error: str) -> str:
     if records_error:
-        return f"the operator's summary of the diagnostics cannot be read: {records_error}"
+        return f"the summary of the diagnostics cannot be read: {records_error}"
     if not incident.is_failure:
-        return "the pods have not collected diagnostics for the stall yet; try again in a few seconds"
+        return "the diagnostics of the stall are not collected yet; try again in a few seconds"
     return (
         f"no diagnostics exist for the failure in attempt {incident.attempt}: either {incident.reason} produces none,"
-        " or the pods have not delivered them"
+        " or they have not been delivered"
     )
 
 
@@ -148,10 +148,11 @@ def render_diagnostics(diagnostics: Diagnostics, nodes: int) -> Group:
     evidence = diagnostics.evidence
     slots = diagnostics.pods
     ranks = list_ranks(slots)
-    source = diagnostics.uri or "the operator's summary"
+    origin = "this machine" if is_local.get() else format_count(evidence.pods, "pod")
+    source = diagnostics.uri or "the summary in the job's records"
     parts: list[Any] = [
         Text.assemble((incident.reason, "red"), f", attempt {incident.attempt}: {incident.problem.get('cause', '')}"),
-        Text(f"Diagnostics from {format_count(evidence.pods, 'pod')}: {source}", "dim"),
+        Text(f"Diagnostics from {origin}: {source}", "dim"),
     ]
     missing_slots = sorted({*range(nodes)} - {slot["slot"] for slot in slots})
     if slots and missing_slots and evidence.stalled:  # A rank's failure is recorded only by its own pod.
@@ -239,7 +240,8 @@ def _render_pod(slot: Json) -> Text | None:
             break
     if not facts:
         return None
-    return Text(f"pod {slot.get('slot')}: {', '.join(facts)}", "dim")
+    origin = "this machine" if is_local.get() else f"pod {slot.get('slot')}"
+    return Text(f"{origin}: {', '.join(facts)}", "dim")
 
 
 def render_rdma_ports(slots: Sequence[Json]) -> list[Text]:

@@ -51,11 +51,12 @@ def show_version(
     output: Output = OutputFormat.TABLE,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
+    local: Annotated[bool, typer.Option("--local")] = False,
 ) -> None:
     """Show the versions of this plugin and of the operator."""
     version = metadata.version("deepseekjob")
     operators = []
-    if not client:
+    if not client and not local:
         try:
             operators = list_operators(kube.connect(kubeconfig, context, None))
             if not operators:
@@ -65,6 +66,6 @@ def show_version(
     if output is not OutputFormat.TABLE:
         print_data({"client": {"version": version}, "operators": operators}, output)
         return
-    print(f"Client:   {version}")
+    print(f"deepseekjob {version}" if local else f"Client:   {version}")
     for operator in operators:
         print_line(f"Operator: {operator['version']} ({operator['namespace']}/{operator['name']}, {operator['image']})")

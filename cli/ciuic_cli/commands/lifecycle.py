@@ -129,7 +129,7 @@ def _report_stop(job: Job, status: JobSummary) -> None:
         return
     position = f" at step {status.step:,}" if status.step else ""
     print_result(f"Stopped {job.name}{position}. {describe_saved(status)}")
-    resume = "repeat its `deepseekjob run --local` command" if job.cluster.is_local else job.format_command("resume")
+    resume = "repeat its command" if job.cluster.is_local else job.format_command("resume")
     print_hint(f"To continue:  {resume}")
     print_hint(f"To remove it:  {job.format_command('delete')}")
 
@@ -195,7 +195,9 @@ def restart_job(
         options = _choose_checkpoint(cluster, body, job, from_step)
     cluster.restart(body, options)
     if is_retry:
-        out.print(f"Retrying job {name} in new pods. Its history and checkpoints are kept.")
+        out.print(
+            f"Retrying job {name}{'' if cluster.is_local else ' in new pods'}. Its history and checkpoints are kept."
+        )
     else:
         print_result(f"Restarting the ranks of {name}. {_describe_save(job, options)}".rstrip())
     if options.attempt is not None:
@@ -218,6 +220,8 @@ def _check_restartable(cluster: Cluster, job: JobSummary, *, needs_ranks: bool) 
     if job.reason == Reason.UPDATING:
         raise ClientError(f"{name} is being updated, which restarts its ranks")
     if job.state in (State.SUSPENDING, State.SUSPENDED, State.FAILED):
+        if cluster.is_local:
+            raise ClientError(f"run {name} is stopped; to continue it, repeat its command")
         raise ClientError(f"{name} is suspended; `kubectl deepseek resume {name}{format_options(cluster)}` starts it")
     has_nothing_to_restart = not job.ranks_started and job.next_start_time is None
     if has_nothing_to_restart and (needs_ranks or not job.attempt):

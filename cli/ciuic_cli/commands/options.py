@@ -8,6 +8,7 @@ import functools
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
+from importlib import metadata
 from pathlib import Path
 from typing import Annotated
 
@@ -31,12 +32,14 @@ Context = Annotated[str | None, typer.Option(help="Name of the kubeconfig contex
 Kubeconfig = Annotated[Path | None, typer.Option(help="Path to the kubeconfig file.")]
 AllNamespaces = Annotated[bool, typer.Option("--all-namespaces", "-A", help="Include the jobs of all namespaces.")]
 Output = Annotated[OutputFormat, typer.Option("--output", "-o", help="Output format.")]
+DryRunOutput = Annotated[
+    OutputFormat, typer.Option("--output", "-o", help="With --dry-run, print the job as yaml or json.")
+]
+Detach = Annotated[bool, typer.Option("--detach", "-d", help="Print the job's name instead of following it.")]
 StorePath = Annotated[
     str | None,
     typer.Option(
-        "--store",
-        help="s3://BUCKET/PREFIX, pvc://CLAIM/PREFIX or, with --local, a directory (default: the job's or the"
-        " namespace's store).",
+        "--store", help="s3://BUCKET/PREFIX or pvc://CLAIM/PREFIX (default: the job's or the namespace's store)."
     ),
 ]
 StoreSecret = Annotated[
@@ -86,6 +89,8 @@ class RunOptions:
         )
 
     def locate(self, cluster: Cluster, name: str) -> RunLocation:
+        if "/" in name:
+            raise ClientError(f"{name} is a path, but this command takes a name; `kubectl deepseek list` shows them")
         return locate_run(cluster, name, self.build_settings())
 
 
@@ -112,6 +117,12 @@ def expand_option_groups(command: Callable[..., None]) -> Callable[..., None]:
     return call
 
 
+def print_version(is_requested: bool) -> None:
+    if is_requested:
+        print(f"deepseekjob {metadata.version('deepseekjob')}")
+        raise typer.Exit
+
+
 def select_jobs(client: Client, names: Sequence[str] | None, selector: str) -> list[Job]:
     """Return the jobs that the arguments or --selector name. Raises ClientError if that gives none."""
     if names and selector:
@@ -123,7 +134,7 @@ def select_jobs(client: Client, names: Sequence[str] | None, selector: str) -> l
     if jobs := client.list_jobs(selector):
         return jobs
     raise ClientError(
-        f"no job in namespace {client.cluster.namespace} matches {selector};"
+        f"no job in {describe_scope(client.cluster, False)} matches {selector};"
         " `kubectl deepseek list -o yaml` shows the labels"
     )
 

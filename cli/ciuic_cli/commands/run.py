@@ -24,7 +24,7 @@ from ciuic_cli.common.output import OutputFormat, print_data
 from ciuic_cli.views.progress import ProgressReporter
 from ciuic_cli.views.status import render_job
 from deepseekjob import Job, Task
-from deepseekjob.cluster.job_summary import JobSummary, may_have_outputs, read_status
+from deepseekjob.cluster.job_summary import JobSummary, is_suspended, may_have_outputs, read_status
 from deepseekjob.cluster.kube import merge_class
 from deepseekjob.cluster.liveness import OperatorMonitor, warn_unless_operator_runs
 from deepseekjob.cluster.machine import Machine, find_root, require_linux
@@ -33,8 +33,8 @@ from deepseekjob.project.launch import JobPlan
 from deepseekjob.project.values import describe_variable, parse_gpus
 
 from .logs import LinePrinter
-from .options import ClusterOptions, StoreEndpoint, StorePath, StoreSecret
-from .preview import preview_training
+from .options import ClusterOptions, Detach, DryRunOutput, StoreEndpoint, StorePath, StoreSecret
+from .preview import preview_local_training, preview_training
 
 DETACHED_EXIT_CODE = 130
 DETACHED_COMMANDS = {"follow": "logs --follow", "stop": "stop"}
@@ -58,13 +58,7 @@ def run_project(
         Accelerator | None,
         typer.Option(metavar="VENDOR", help=f"One of {', '.join(Accelerator)} (default: what the cluster has)."),
     ] = None,
-    name: Annotated[
-        str | None,
-        typer.Option(
-            help="Name of the job (default: the directory's, with a suffix). With --local, repeating a name"
-            " continues its run."
-        ),
-    ] = None,
+    name: Annotated[str | None, typer.Option(help="Name of the job (default: the directory's, with a suffix).")] = None,
     class_name: Annotated[
         str | None, typer.Option("--class", help="Job class; `kubectl get dsjc` lists them (default: the namespace's).")
     ] = None,
@@ -110,6 +104,10 @@ def run_project(
         str | None,
         typer.Option(metavar="GLOB", help="Names of the checkpoints in that directory, such as 'step-*' or last.pt."),
     ] = None,
+    checkpoint_exclude: Annotated[
+        list[str] | None,
+        typer.Option(metavar="GLOB", help="Files of the script that are never stored, such as data. Repeatable."),
+    ] = None,
     requirements: Annotated[
         Path | None, typer.Option(help="pip requirements file, pyproject.toml or setup.py (default: detected).")
     ] = None,
@@ -127,11 +125,7 @@ def run_project(
     ] = None,
     resume: Annotated[
         str | None,
-        typer.Option(
-            metavar="NAME",
-            help="Start from a copy of this job's newest checkpoint. With --local, continue this run even if"
-            " its command has changed or another machine has not released it.",
-        ),
+        typer.Option(metavar="NAME", help="Start from a copy of this job's newest checkpoint."),
     ] = None,
     resume_args: Annotated[
         str | None, typer.Option(help="Arguments to append after a restore, such as '--load $(CIUIC_RESUME_FROM)'.")
@@ -145,21 +139,15 @@ def run_project(
     file: Annotated[
         Path | None, typer.Option("--file", "-f", help="Job file, or - for standard input. Options override it.")
     ] = None,
-    alerts: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="With --local, chart values that list alerts.receivers.")
-    ] = None,
+    alerts: Annotated[Path | None, typer.Option(metavar="FILE", help="YAML file that lists alerts.receivers.")] = None,
     force_conflicts: Annotated[
         bool, typer.Option("--force-conflicts", help="Let the job file overwrite fields that another client has set.")
     ] = False,
-    detach: Annotated[
-        bool, typer.Option("--detach", "-d", help="Print the job's name instead of following it.")
-    ] = False,
+    detach: Detach = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="List the files or preview the training, and create nothing.")
     ] = False,
-    output: Annotated[
-        OutputFormat, typer.Option("--output", "-o", help="With --dry-run, print the job as yaml or json.")
-    ] = OutputFormat.TABLE,
+    output: DryRunOutput = OutputFormat.TABLE,
     cluster_options: ClusterOptions,
 ) -> None:
     """Run a command with the files of the current directory, or apply a job file.
@@ -168,12 +156,7 @@ def run_project(
     file is applied under its own name, which updates an existing job and retries a failed one.
 
     Prints the log, and exits with code 0 if the job completes. Ctrl+C detaches, and the job continues.
-
-    With --local, the job runs on this machine, in the foreground and without an upload. Ctrl+C then saves and stops it,
-    and the same command with the run's --name continues it.
     """
-    if output is not OutputFormat.TABLE and not dry_run:
-        raise ClientError(f"-o {output} prints the job instead of running it; add --dry-run")
     task = Task(
         command=command or (),
         file=file,
@@ -192,6 +175,7 @@ def run_project(
         mounts=mounts or (),
         checkpoint_directory=checkpoint_directory,
         checkpoint_pattern=checkpoint_pattern,
+        checkpoint_exclude=checkpoint_exclude or (),
         requirements=requirements,
         extras=extras or (),
         no_requirements=no_requirements,
@@ -205,28 +189,46 @@ def run_project(
         store_endpoint=store_endpoint,
         force_conflicts=force_conflicts,
     )
+    raise typer.Exit(start_task(task, cluster_options, alerts=alerts, detach=detach, dry_run=dry_run, output=output))
+
+
+def start_task(
+    task: Task,
+    cluster_options: ClusterOptions,
+    *,
+    detach: bool,
+    dry_run: bool,
+    output: OutputFormat,
+    alerts: Path | None = None,
+    continues_stopped: bool = False,
+) -> int:
+    """Run or preview a task in the place that the options select, and return the exit code. Raises ClientError."""
+    if output is not OutputFormat.TABLE and not dry_run:
+        raise ClientError(f"-o {output} prints the job instead of running it; add --dry-run")
     if cluster_options.local:
         if detach:
-            raise ClientError("--local runs in the foreground; instead of --detach, use `nohup COMMAND &` or tmux")
-        raise typer.Exit(_run_locally(task, alerts, output if dry_run else None))
+            raise ClientError("a local run stays in the foreground; instead of --detach, use `nohup COMMAND &` or tmux")
+        return _run_locally(task, alerts, output if dry_run else None)
     if alerts is not None:
-        raise ClientError("--alerts needs --local; in a cluster, the chart value alerts.receivers lists the receivers")
+        raise ClientError("--alerts is for local runs; in a cluster, the chart value alerts.receivers lists them")
     client = cluster_options.create_client()
     with client.plan(task) as plans:
         if dry_run:
-            for plan in plans:
-                _print_plan(plan, output)
-            return
+            return max([_print_plan(plan, output) for plan in plans])
         follows = len(plans) == 1 and not detach
         first_attempt = _find_first_attempt(plans[0]) if follows else 0
         with err.status("Starting the job"):
             jobs = [client.start(plan) for plan in plans]
+    for job in jobs if continues_stopped else ():
+        if is_suspended(job.cluster.get_job(job.name)):
+            job.resume()
     if follows:
-        raise typer.Exit(_follow(jobs[0], first_attempt))
+        return _follow(jobs[0], first_attempt)
     warn_unless_operator_runs(client.cluster)
     for job in jobs:
         print(job.name)
         _print_commands(job, DETACHED_COMMANDS)
+    return 0
 
 
 def _run_locally(task: Task, alerts: Path | None, dry_run_format: OutputFormat | None) -> int:
@@ -237,13 +239,15 @@ def _run_locally(task: Task, alerts: Path | None, dry_run_format: OutputFormat |
 
         return start_local_run(machine, task, alerts)
     from ciuic_cli.local.manifest import build_local_job
+    from ciuic_cli.local.run import predict_start
 
     job = build_local_job(task, machine.root)
+    prediction = predict_start(machine, job)
     if dry_run_format is not OutputFormat.TABLE:
         print_data(job.body, dry_run_format)
-    else:
-        preview_training(job.body, local_environ=job.environ)
-    print_hint(f"Would run {job.body['metadata']['name']} on this machine.")
+    elif code := preview_local_training(job.body, job.environ):
+        return code
+    print_hint(prediction)
     return 0
 
 
@@ -275,22 +279,25 @@ def _parse_labels(arguments: Sequence[str]) -> dict[str, str]:
     return labels
 
 
-def _print_plan(plan: JobPlan, output: OutputFormat) -> None:
+def _print_plan(plan: JobPlan, output: OutputFormat) -> int:
+    """Print what a plan would do, and return the exit code of its preview."""
     if output is not OutputFormat.TABLE:
         print_data(plan.job, output)
         print_hint("Nothing was uploaded or created. To start this job, use `kubectl deepseek run -f FILE`.")
-        return
+        return 0
     for dataset in plan.datasets.local:
         print(f"{format_bytes(dataset.manifest.size_bytes):>10}  {dataset.source} (dataset)")
     if plan.upload is None:
         with suppress(ValidationError):  # The plan has already warned about unknown fields.
-            preview_training(merge_class(plan.job, plan.job_class), plan.datasets.local)
+            if code := preview_training(merge_class(plan.job, plan.job_class), plan.datasets.local):
+                return code
         print_hint(f"Would apply job {plan.name}: {plan.describe()}.")
-        return
+        return 0
     files = plan.upload.files
     for name in sorted(files.names):
         print(f"{format_bytes(files.sizes.get(name, 0)):>10}  {name}")
     print_hint(f"Would run `{shlex.join(plan.job['spec']['command'])}`: {plan.describe()}.")
+    return 0
 
 
 def _find_first_attempt(plan: JobPlan) -> int:

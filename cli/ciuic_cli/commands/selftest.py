@@ -61,11 +61,13 @@ def run_selftest(
 ) -> None:
     """Test the network, training and recovery with a small job.
 
-    Exits with code 1 if a check fails. With --local, it tests this machine and writes deepseekjob-report.txt.
+    Exits with code 1 if a check fails.
     """
     if cluster_options.local:
         if any((file, class_name, checkpoint_path, secret, endpoint, nodes, image)):
-            raise ClientError("--local takes only --ranks-per-node, --accelerator, --timeout and --keep")
+            raise ClientError(
+                "the test of this machine takes only --ranks-per-node, --accelerator, --timeout and --keep"
+            )
         _test_machine(accelerator, ranks_per_node or 1, timeout, keep=keep)
         return
     template = _read_template(file) if file is not None else {}
@@ -113,7 +115,7 @@ def _test_machine(accelerator: Accelerator | None, ranks: int, timeout_seconds: 
             results = _run_checks(test)
     finally:
         if keep:
-            print_hint(f"To read the log:  {ROOT_ENV}={root} deepseekjob logs --local selftest")
+            print_hint(f"To read the log:  {ROOT_ENV}={root} deepseekjob logs selftest")
         else:
             shutil.rmtree(root, ignore_errors=True)
     report = test.format_report(results)

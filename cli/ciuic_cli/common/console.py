@@ -16,7 +16,8 @@ from rich.segment import Segment
 from rich.text import Text
 
 from ciuic_api.names import localize_commands
-from deepseekjob.notices import logger, remove_controls
+from ciuic_api.terminal import remove_controls
+from deepseekjob.notices import logger
 
 PIPE_WIDTH = 1000
 """Piped output uses this line width, so that it is neither wrapped nor truncated."""

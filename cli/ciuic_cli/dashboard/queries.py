@@ -14,6 +14,7 @@ from ciuic_api.names import LABEL_JOB, LABEL_JOB_UID, LABEL_SLOT
 from ciuic_api.pod_log import LogLine, parse_line, parse_marker
 from ciuic_api.records import History
 from ciuic_api.status.job import InternalState
+from ciuic_api.terminal import remove_controls
 from ciuic_store.backends.base import StoreError
 from ciuic_store.run_archive import RunArchive, RunSummary, list_runs
 from deepseekjob.cluster import records
@@ -23,7 +24,6 @@ from deepseekjob.cluster.job_summary import JobSummary, read_preflight, summariz
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.errors import NotFoundError
-from deepseekjob.notices import remove_controls
 
 from . import advice
 from .incidents import describe_incident

@@ -86,7 +86,7 @@ class Dashboard:
                 app.router.add_get(f"/static/{file.relative_to(STATIC).as_posix()}", _make_file_handler(file))
         app.router.add_get("/launch/{code}", self._launch)
         routes: dict[str, Callable[..., object]] = {
-            "/api/session": lambda _: {"namespace": self._default_namespace},
+            "/api/session": lambda _: {"namespace": self._default_namespace, "is_local": self._cluster.is_local},
             "/api/operator": check_operator,
             "/api/jobs": partial(queries.list_jobs, all_namespaces=True),
             f"/api/jobs/{NAMESPACE}": queries.list_jobs,

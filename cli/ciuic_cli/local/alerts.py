@@ -41,7 +41,9 @@ def read_senders(file: Path) -> list[AlertSender]:
         entries = [entry | {"namespaces": ["*"]} for entry in values["alerts"]["receivers"]]
         receivers = parse_receivers(json.dumps(entries))
     except (KeyError, TypeError) as error:
-        raise ClientError(f"{file} has no list alerts.receivers; see docs/guides/one-machine.md") from error
+        raise ClientError(
+            f"{file} has no list alerts.receivers; give each receiver a name, a type and a URL"
+        ) from error
     except ValueError as error:
         raise ClientError(f"{file}: {error}") from error
     senders: list[AlertSender] = []
@@ -49,7 +51,7 @@ def read_senders(file: Path) -> list[AlertSender]:
         secrets = Secrets(str(entry.get("url", "")), str(entry.get("secret", "")))
         if validate_secrets(secrets):
             raise ClientError(
-                f"{file}: receiver {receiver.name} has no valid url. A local run reads no Secret, so add `url` with the"
+                f"{file}: receiver {receiver.name} has no valid url. Add `url` with the"
                 " webhook's address, and `secret` if it signs messages"
             )
         senders.append(LocalSender(receiver, secrets))

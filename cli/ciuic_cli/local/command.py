@@ -16,6 +16,7 @@ from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import AGENT_PREFIX, parse_line
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
+from ciuic_api.terminal import remove_controls
 from ciuic_api.wire.agent_config import Attachment
 from ciuic_api.wire.messages import CheckpointUse
 from ciuic_cli.common.console import COMMAND_PREFIX, adapt_commands
@@ -28,7 +29,6 @@ from ciuic_operator.planner.recovery.local_restarts import (
     allows_all_restarts,
     find_protection,
 )
-from deepseekjob.notices import remove_controls
 
 from .process_group import CommandGroup, using_terminal
 from .relay import OutputRelay, list_inherited_descriptors

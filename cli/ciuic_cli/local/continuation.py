@@ -11,7 +11,6 @@ import hashlib
 import json
 import re
 import zlib
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,14 +18,15 @@ from ciuic_api import names
 from ciuic_api.moved_paths import move_path
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.status.job import TERMINAL, JobStatus, State
+from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
 from ciuic_api.wire.messages import Owner
 from deepseekjob.cluster.job_summary import get_command, read_status
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.recorded_job import RecordedJob
 from deepseekjob.errors import ClientError
-from deepseekjob.project.datasets import list_data_blocks
+from deepseekjob.manifests.validation import parse_spec
+from deepseekjob.project.datasets import describe_local_inputs
 
-MAX_HASHED_BYTES = 16 * 1024**2
 PROTECTION_OPTIONS = {
     "resumeArgs": "--resume-args",
     "directory": "--checkpoint-directory",
@@ -81,13 +81,8 @@ def describe_inputs(spec: Json, project: str) -> dict[str, str]:
         if field not in LIVE_FIELDS:
             text = re.sub(project_pattern, ".", json.dumps(value, sort_keys=True))
             inputs[field] = hashlib.sha256(text.encode()).hexdigest()
-    for _, block in list_data_blocks(spec.get("training", {})):
-        path = Path(block["path"])
-        with suppress(OSError):
-            if path.is_file():
-                with path.open("rb") as file:
-                    digest = hashlib.sha256(file.read(MAX_HASHED_BYTES)).hexdigest()
-                inputs[move_path(str(path), {project: "."})] = f"{path.stat().st_size} {digest}"
+    for path, digest in describe_local_inputs(spec.get("training", {}), Path(project)).items():
+        inputs[move_path(path, {project: "."})] = digest
     return inputs
 
 
@@ -145,6 +140,12 @@ def continue_recorded(job: Json, previous: RecordedJob, stored: StoredRun | None
         raise ClientError(f"run {name} belongs to the directory {project}; continue it there, or use --name NEW_NAME")
     inputs = job["inputs"]
     changes = [field for field in before["inputs"] | inputs if before["inputs"].get(field) != inputs.get(field)]
+    if changes and (mismatch := _describe_mismatch(job, before)):
+        raise ClientError(
+            f"{mismatch}. The checkpoints of run {name} fit only the model and data that it was started with. Use those"
+            " as before, or start a new run with --name NEW_NAME. To keep what was learned, name this run's export as"
+            " the model"
+        )
     if changes and not is_forced:
         raise ClientError(f"{', '.join(changes)} changed since run {name} was last started. {_offer_choices(name)}")
     old_checkpoint = before["spec"]["checkpoint"]
@@ -168,6 +169,21 @@ def continue_recorded(job: Json, previous: RecordedJob, stored: StoredRun | None
         "spec": job["spec"] | {"checkpoint": kept | job["spec"]["checkpoint"]},
         "status": status.to_json(),
     }
+
+
+def _describe_mismatch(job: Json, before: Json) -> str:
+    """Return why the built-in trainer would refuse the checkpoints of `before`, or an empty string."""
+    old = parse_spec(before).training
+    new = parse_spec(job).training
+    if old is None or new is None:
+        return ""
+    for name, digest in before["inputs"].items():
+        is_file = name.startswith((".", "/"))
+        if is_file and digest not in job["inputs"].values():
+            return f"{name} has changed, or is no longer used"
+    if old.is_quantized != new.is_quantized:
+        return f"the run was started {'with' if old.is_quantized else 'without'} --qlora (lora.quantize)"
+    return describe_key_difference(build_compatibility_key(old), build_compatibility_key(new))
 
 
 def _protect_original(previous: RecordedJob, status: JobStatus, *, is_forced: bool) -> None:

@@ -14,9 +14,9 @@ from rich.text import Text
 
 from ciuic_agent.reaper import Reaper
 from ciuic_api.plurals import format_count
-from ciuic_api.pod_log import AGENT_PREFIX, parse_line
+from ciuic_api.pod_log import AGENT_PREFIX, NOTICE_PREFIX, parse_line
 from ciuic_api.status.job import State
-from ciuic_api.training.spec import EXPORT_DIRECTORY
+from ciuic_api.training.spec import EXPORT_DIRECTORY, ExportFormat
 from ciuic_cli.common.console import err, out, print_hint, print_line
 from ciuic_cli.views.progress import ProgressReporter
 from ciuic_cli.views.status import render_progress_line
@@ -76,8 +76,9 @@ def _run_trainer(run: Run, senders: Sequence[AlertSender], reaper: Reaper) -> in
 
 def _announce(run: Run) -> None:
     verb = "Continuing" if run.is_continued else "Starting"
-    hardware = " on the CPU" if run.job.spec.accelerator == "cpu" else ""
-    err.print(Text(f"{verb} run {run.name}{hardware}. Ctrl+C saves and stops it.", "bold"), soft_wrap=True)
+    spec = run.job.spec
+    hardware = "the CPU" if spec.accelerator == "cpu" else format_count(spec.ranks_per_node, "GPU")
+    err.print(Text(f"{verb} run {run.name} on {hardware}. Ctrl+C saves and stops it.", "bold"), soft_wrap=True)
     print_hint(f"State and log: {run.directory.path}")
     if run.location is not None:
         print_hint(f"Checkpoints and results: {run.location.uri}")
@@ -122,7 +123,7 @@ def _show_output(runner: Runner, result: Future[None], run: Run, signals: list[i
                 line = parse_line(runner.lines.get(), 0.0, None, 0, None)
                 if line.rank == 0:
                     unfinished = [Text.from_ansi(line.text, no_wrap=True)] if line.is_unfinished else []
-                if not line.is_unfinished and not line.text.startswith(AGENT_PREFIX):
+                if not line.is_unfinished and not line.text.startswith((AGENT_PREFIX, NOTICE_PREFIX)):
                     texts.append(f"[rank {line.rank}] {line.text}" if line.rank else line.text)
             if texts and out.is_terminal and err.is_terminal:
                 err.print(Text.from_ansi("\n".join(texts)), soft_wrap=True)
@@ -166,5 +167,11 @@ def _print_results(run: Run) -> None:
     training = run.job.spec.training
     export = training.get_export() if training is not None else None
     if export is not None and (location := run.location):
-        print_hint(f"The model is in {export.path or f'{location.uri}/{EXPORT_DIRECTORY}'}", style="none")
-    print_hint(f"To see its curves:  deepseekjob dashboard --local {run.name}")
+        is_adapter = export.format is ExportFormat.ADAPTER
+        path = export.path or f"{location.uri}/{EXPORT_DIRECTORY}"
+        print_hint(f"The {'adapter' if is_adapter else 'model'} is in {path}", style="none")
+        if "://" not in path:
+            print_hint(f"To talk to it:      deepseekjob chat {run.name}", style="none")
+        if is_adapter:
+            print_hint(f"To merge it:        deepseekjob checkpoints export {run.name} DIRECTORY")
+    print_hint(f"To see its curves:  deepseekjob dashboard {run.name}")

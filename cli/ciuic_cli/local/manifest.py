@@ -7,7 +7,7 @@ import glob
 import os
 import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import dropwhile
 from pathlib import Path
@@ -21,18 +21,19 @@ from ciuic_api.schema import without_nulls
 from ciuic_api.spec.checkpoint import PVC_SCHEME
 from ciuic_api.spec.job import Accelerator
 from ciuic_api.spec.job_class import JobClass
+from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.validation import find_trainer_container
-from ciuic_api.wire.agent_config import CACHE_ENV, REDACT_ENV_PREFIX
+from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX
 from deepseekjob import Task
 from deepseekjob.cluster.job_summary import get_command
 from deepseekjob.cluster.kube import Json
-from deepseekjob.cluster.machine import NAMESPACE
+from deepseekjob.cluster.machine import NAMESPACE, Machine
 from deepseekjob.errors import ClientError
 from deepseekjob.manifests.rules import find_rule_errors
 from deepseekjob.manifests.validation import parse_spec, read_submission, validate_job
 from deepseekjob.notices import report_hint
 from deepseekjob.project.command import interpret_command, suggest_checkpoint_pattern
-from deepseekjob.project.datasets import find_base_directory, list_training_files, read_chat_template
+from deepseekjob.project.datasets import find_base_directory, is_local_model, list_training_files, read_chat_template
 from deepseekjob.project.manifest import apply_settings, build_project_job, generate_name
 from deepseekjob.project.values import check_values, find_package_option
 from deepseekjob.project.variables import protect_tokens
@@ -99,19 +100,33 @@ def build_local_job(task: Task, root: Path) -> LocalJob:
         spec["launchMode"] = str(LaunchMode.PER_NODE)
         del spec["ranksPerNode"]  # The command starts as many workers as it likes.
     if removed := [field for field in POD_FIELDS if _remove_field(spec, field)]:
-        report_hint(f"Not applied, because they only concern pods: {', '.join(removed)}.")
-    _resolve_paths(spec, find_base_directory(task))
+        report_hint(f"Not applied, because they only concern a cluster: {', '.join(removed)}.")
+    base = find_base_directory(task)
+    _resolve_paths(spec, base)
+    if "://" not in spec["checkpoint"].get("path", "://"):
+        store_directory = store_directory or base / Path(spec["checkpoint"]["path"]).expanduser()
+        del spec["checkpoint"]["path"]
     if "training" in spec:
         spec.setdefault("cache", {})
-        environ.setdefault(CACHE_ENV, str(root / ".cache"))
-    if errors := validate_job(job, "the job") or find_rule_errors(parse_spec(job)):
-        raise ClientError("\n".join(errors))
-    _choose_store(spec, job["metadata"]["name"], store_directory, root)  # The rules would refuse a directory.
+        environ = Machine(root).add_trainer_variables(environ)
+    _validate(job, has_file=task.file is not None)
+    _choose_store(spec, job["metadata"]["name"], store_directory, root)
     if spec["checkpoint"].get("resumeArgs"):
         check_script_takes_arguments(get_command(spec))
     suggest_checkpoint_pattern(spec)
     is_named = bool(task.name or task.resume or task.file)
     return LocalJob(job, environ, is_attached, is_named=is_named, is_resume_forced=task.resume is not None)
+
+
+def _validate(job: Json, *, has_file: bool) -> None:
+    """Apply the rules of an API server. The trainer always gets a store here, but they would refuse a directory."""
+    if "training" in job["spec"] and "path" not in job["spec"]["checkpoint"]:
+        job = merge_template(job, {"spec": {"checkpoint": {"path": "s3://stand-in"}}})
+    errors = validate_job(job, "the job")
+    if has_file and not errors:  # `check_values` has checked the options, which needs no CEL library.
+        errors = find_rule_errors(parse_spec(job))
+    if errors:
+        raise ClientError("\n".join(errors))
 
 
 def check_script_takes_arguments(command: Sequence[str]) -> None:
@@ -136,7 +151,7 @@ def check_script_takes_arguments(command: Sequence[str]) -> None:
 
 def _refuse_options(task: Task) -> None:
     if option := find_package_option(task):
-        raise ClientError(f"{option} has no effect with --local, which uses the installed packages; remove it")
+        raise ClientError(f"{option} has no effect in a local run, which uses the installed packages; remove it")
     for option, value, remedy in (
         ("--data", task.data, USE_PATHS),
         ("--mount", task.mounts, USE_PATHS),
@@ -144,7 +159,7 @@ def _refuse_options(task: Task) -> None:
         ("--store-secret", task.store_secret, "remove it, and set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"),
     ):
         if value:
-            raise ClientError(f"{option} cannot be used with --local; {remedy}")
+            raise ClientError(f"{option} cannot be used in a local run; {remedy}")
     if task.resume and task.name not in (None, task.resume):
         raise ClientError("--resume continues a local run under its own name; remove --name")
 
@@ -176,10 +191,10 @@ def _read_job(task: Task) -> Json:
 
 
 def _refuse_fields(spec: Json) -> None:
-    if spec["nodes"] > 1:
+    if spec.setdefault("nodes", 1) > 1:
         raise ClientError(
-            f"the job has {spec['nodes']} nodes, but --local runs one; add --nodes 1, or run the job on Kubernetes"
-            " (see docs/guides/install.md)"
+            f"the job has {spec['nodes']} nodes, but a local run has one; add --nodes 1, or start it in a cluster with"
+            " `kubectl deepseek`"
         )
     if spec.get("datasets"):
         raise ClientError(f"spec.datasets fills the volumes of pods, which a local run does not have; {USE_PATHS}")
@@ -227,10 +242,14 @@ def _read_caller_environ() -> dict[str, str]:
     return environ
 
 
+def count_gpus(environ: Mapping[str, str]) -> int:
+    return len(list_visible_gpus(environ))
+
+
 def _choose_hardware(spec: Json, task: Task, environ: dict[str, str]) -> None:
     if spec.get("accelerator", Accelerator.NVIDIA) != Accelerator.NVIDIA:
         return
-    gpus = len(list_visible_gpus(environ))
+    gpus = count_gpus(environ)
     ranks = spec.get("ranksPerNode", 1)
     has_asked_for_gpus = task.file is not None or task.gpus or task.accelerator
     if gpus == 0 and not has_asked_for_gpus:
@@ -258,7 +277,12 @@ def _resolve_paths(spec: Json, base: Path) -> None:
     read_chat_template(training.get("data", {}), base)
     fields = [(training.get("export", {}), "path"), (spec["checkpoint"], "directory")]
     pretrained = training.get("model", {}).get("pretrained", "")
-    if pretrained.startswith((".", "~")) or (base / pretrained).is_dir():  # Otherwise it is the ID on a hub.
+    if pretrained.startswith("/") or is_local_model(pretrained, base):
+        if not (directory := base / Path(pretrained).expanduser()).is_dir():
+            raise ClientError(
+                f"training.model.pretrained is {pretrained}, but {directory} is not a directory; name the directory of"
+                " a model or an adapter, or an ID such as Qwen/Qwen3-8B"
+            )
         fields.append((training.get("model", {}), "pretrained"))
     for owner, key in fields:
         if key in owner and "://" not in owner[key]:
@@ -281,8 +305,10 @@ def _choose_store(spec: Json, name: str, directory: Path | None, root: Path) -> 
     saves = Path(checkpoint.get("directory") or Path.cwd())
     is_on_other_disk = directory is not None and _find_device(directory) != _find_device(saves)
     run = checkpoint.get("run") or names.default_run(NAMESPACE, name)
-    has_run = directory is not None and (directory / run).is_dir()
+    has_run = directory is not None and os.path.isdir(directory / run)  # noqa: PTH112 - `Path` raises PermissionError
     if "training" in spec or is_on_other_disk or has_run:
+        if directory is not None:
+            _require_writable(directory)
         checkpoint["path"] = str((directory or root).resolve())
         return
     unused = [key for key in ("path", "run", "s3", "keep", "transferConcurrency") if checkpoint.pop(key, None)]
@@ -290,5 +316,18 @@ def _choose_store(spec: Json, name: str, directory: Path | None, root: Path) -> 
         report_hint("The store is not used: the command's saves stay where it writes them, without a second copy.")
 
 
+def _require_writable(store: Path) -> None:
+    existing = _find_existing_parent(store)
+    if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
+        raise ClientError(
+            f"the store {store} cannot be written, because {existing} is not a directory that you may change; name"
+            " another one with --store DIRECTORY"
+        )
+
+
 def _find_device(path: Path) -> int:
-    return next(parent for parent in (path, *path.parents) if parent.exists()).stat().st_dev
+    return _find_existing_parent(path).stat().st_dev
+
+
+def _find_existing_parent(path: Path) -> Path:
+    return next(parent for parent in (path, *path.parents) if os.path.exists(parent))  # noqa: PTH110

@@ -21,7 +21,7 @@ not count, because the single process of a batch script has it too."""
 NODE_COUNTS = ("--nnodes", "--num-nodes", "--num-machines", "NNODES")
 HOST_LISTS = {"-H": ",", "-host": ",", "--host": ",", "-hosts": ",", "--hosts": ",", "--include": "@"}
 """The separator of the hosts in each option, as in `-H a:4,b:4` and `--include a:0,1@b:0,1`."""
-USE_KUBERNETES = "For several machines, run the job on Kubernetes (see docs/guides/install.md)"
+USE_KUBERNETES = "For several machines, start the job in a cluster with `kubectl deepseek`"
 
 
 def require_one_machine(command: Sequence[str], environ: Mapping[str, str]) -> None:
@@ -30,19 +30,19 @@ def require_one_machine(command: Sequence[str], environ: Mapping[str, str]) -> N
         is_interactive_shell = size == "SLURM_STEP_NUM_TASKS" and "SLURM_PTY_PORT" in environ  # srun --pty bash
         if rank in environ and _is_several(environ.get(size, "")) and not is_interactive_shell:
             raise ClientError(
-                f"this process is one of several ranks or tasks ({size}={environ[size]}), but --local must start the"
-                " whole training. Start it once, as in `deepseekjob run --local -- torchrun --nproc-per-node 4"
+                f"this process is one of several ranks or tasks ({size}={environ[size]}), but a local run must start"
+                " the whole training. Start it once, as in `deepseekjob run -- torchrun --nproc-per-node 4"
                 f" train.py`, or unset {size} if the tasks are independent. {USE_KUBERNETES}"
             )
     for words in list_simple_commands(command):
         if find_program(words) == "srun":
             raise ClientError(
-                "srun starts its tasks where --local cannot watch or restart them; remove srun and its options, and"
+                "srun starts its tasks where a local run cannot watch or restart them; remove srun and its options, and"
                 f" start the ranks of one machine with torchrun. {USE_KUBERNETES}"
             )
         if setting := _find_several_nodes(words, environ):
             raise ClientError(
-                f"the command names several nodes ({setting}), but --local runs on one; name only one. {USE_KUBERNETES}"
+                f"the command names several nodes ({setting}), but a local run has one; name only one. {USE_KUBERNETES}"
             )
 
 

@@ -4,11 +4,9 @@ Besides the usual fields, the stored job has its `inputs`, its `place` (see `rec
 of a command without a name is a new run, so such a start also deletes old ones that have nothing to continue.
 """
 
-import importlib.util
 import os
 import secrets
 import shutil
-import sys
 import time
 import uuid
 from collections.abc import Mapping
@@ -28,7 +26,7 @@ from ciuic_operator.planner.lifecycle.validation import find_spec_problem
 from deepseekjob.cluster.job_summary import JobSummary, read_status, summarize_job
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.location import RunLocation
-from deepseekjob.cluster.machine import POLL_SECONDS, ROOT_ENV, Machine, RunDirectory
+from deepseekjob.cluster.machine import POLL_SECONDS, ROOT_ENV, Machine, RunDirectory, require_trainer
 from deepseekjob.cluster.recorded_job import RecordedJob, describe_place, find_output_directory
 from deepseekjob.errors import ClientError
 from deepseekjob.notices import report_hint
@@ -94,10 +92,8 @@ class Run:
 def open_run(machine: Machine, local_job: LocalJob) -> Run:
     """Lock the run of a job, and begin or continue it. The caller closes `lock_fd`. Raises ClientError."""
     spec = local_job.body["spec"]
-    if "training" in spec and importlib.util.find_spec("deepspeed") is None:
-        raise ClientError(
-            f"the built-in trainer is not installed in {sys.prefix}; run `pip install '.[trainer]'` in the repository"
-        )
+    if "training" in spec:
+        require_trainer()
     try:
         directory = machine.create_run(local_job.body["metadata"]["name"])
         machine.read_cluster_uid()  # Another user may own this file.
@@ -112,6 +108,21 @@ def open_run(machine: Machine, local_job: LocalJob) -> Run:
             f"{error.strerror}: {error.filename or machine.root}. A local run needs a directory for its state and log;"
             f" choose one that you can write to, as in `export {ROOT_ENV}=~/deepseekjob-runs`"
         ) from error
+
+
+def predict_start(machine: Machine, local_job: LocalJob) -> str:
+    """Say what `open_run` would do, and change nothing. Raises the same ClientError."""
+    name = local_job.body["metadata"]["name"]
+    previous = machine.get_run(name).read_job()
+    body = continuation.name_stored_run(_build_new_job(machine, local_job), previous)
+    is_continued = False
+    if local_job.is_named:
+        body, is_continued = _continue_or_begin(body, previous, is_forced=local_job.is_resume_forced)
+    if problem := find_spec_problem(_parse_job(body)):
+        raise ClientError(problem[1])
+    if read_status(body).state is State.COMPLETE:
+        return f"Run {name} is already complete."
+    return f"Would {'continue' if is_continued else 'run'} {name} on this machine."
 
 
 def _open_locked(machine: Machine, local_job: LocalJob, directory: RunDirectory, lock_fd: int) -> Run:
@@ -280,7 +291,7 @@ def _lock_run(directory: RunDirectory) -> int:
         if time.monotonic() > deadline:
             name = directory.path.name
             raise ClientError(
-                f"run {name} is already running; follow it with `deepseekjob logs --local {name} --follow`, or add"
+                f"run {name} is already running; follow it with `deepseekjob logs {name} --follow`, or add"
                 " --name NEW_NAME to start another one"
             )
         time.sleep(POLL_SECONDS)
@@ -294,9 +305,7 @@ def remove_hidden_files(directory: RunDirectory) -> None:
     if job is None or "command" not in job.body["spec"] or job.shared_directory:
         return
     if saves := find_output_directory(job.body):
-        from ciuic_agent.saves.disk import find_state_dir  # Most starts do not need this slow import.
+        from ciuic_agent.saves import disk  # Most starts do not need this slow import.
 
-        state = find_state_dir(saves, job.body["metadata"]["uid"])
-        shutil.rmtree(state / "0", ignore_errors=True)
-        with suppress(OSError):  # What a restart has moved aside stays.
-            state.rmdir()
+        state = disk.find_state_dir(saves, job.body["metadata"]["uid"])
+        disk.remove_state_dir(state, "0")  # What a restart has moved aside stays.

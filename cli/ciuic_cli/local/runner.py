@@ -114,6 +114,7 @@ class Runner:
         self._reaper = reaper
         self._attachment = attachment
         self._last_command_state = CommandState()
+        self._command_state_lock = threading.Lock()
         self._run = run
         self._cluster_uid = run.machine.read_cluster_uid()
         self._requests: Json = {}
@@ -166,11 +167,12 @@ class Runner:
 
     def read_command_state(self) -> CommandState:
         """Return the state of the latest start, also after its agent has exited."""
-        agent = self.agent
-        if agent is not None and (state := read_state(agent.scratch_dir)).attempt_dir:
-            self._last_command_state = state
-            return state
-        return replace(self._last_command_state, pids=())
+        with self._command_state_lock:  # Both threads call this, and the slower one must not leave an older state.
+            agent = self.agent
+            if agent is not None and (state := read_state(agent.scratch_dir)).attempt_dir:
+                self._last_command_state = state
+                return state
+            return replace(self._last_command_state, pids=())
 
     def wait_for_start(self, timeout_seconds: float) -> None:
         """Wait until `read_command_state` describes the attempt that the agent has been told to start, if any."""

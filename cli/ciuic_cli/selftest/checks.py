@@ -21,9 +21,7 @@ TRANSPORT_WAIT_SECONDS = 30.0
 TRAINING_STEPS = 20
 MIN_PORT_FRACTION = 0.5
 """An all-reduce below this share of the port rates gives a warning. It is no failure, because PCIe can be the limit."""
-UNTRAINED_LOSS = 6.9
-MAX_TRAINED_LOSS = 6.7
-"""Random guesses among the Tiny model's 1,024 tokens have a loss of ln(1024)."""
+MIN_LOSS_DECREASE = 0.2
 SIGNAL_SCRIPT = """
 import os, pathlib, signal, sys
 from ciuic.ipc.progress import ProgressReader
@@ -49,6 +47,9 @@ class SelfTest:
 
     `on_wait` receives the job's message whenever its reason changes.
     """
+
+    untrained_loss = 6.9
+    """Random guesses among the Tiny model's 1,024 tokens have a loss of ln(1024)."""
 
     def __init__(self, cluster: Cluster, job: Json, timeout_seconds: float, on_wait: Callable[[str], None]) -> None:
         self._cluster = cluster
@@ -87,16 +88,19 @@ class SelfTest:
         }
 
     def _check_preflight(self) -> Result:
-        job = self._wait("the pods to start", lambda job: job.ranks_started and len(_list_pods(job)) == job.nodes)
+        job = self._wait("the ranks to start", lambda job: job.ranks_started and len(_list_pods(job)) == job.nodes)
         nodes = ", ".join(sorted({pod.node for pod in _list_pods(job)}))
         lines = [f"Started {format_count(job.nodes * job.ranks_per_node, 'rank')} on {nodes}."]
         findings = read_preflight(self._job).get("findings", ())
         lines += [f"{finding['code']}: {finding['message']}; {finding.get('remedy', '')}" for finding in findings]
         facts = read_preflight(self._job).get("facts", ())
         gpu_tests = [fact for fact in facts if fact["name"] == GpuFact.TEST]
-        lines += [f"GPU test in {format_count(fact['pods'], 'pod')}: {fact['value']}." for fact in gpu_tests]
+        lines += [f"GPU test{self._describe_pods(fact['pods'])}: {fact['value']}." for fact in gpu_tests]
         outcome = CheckResult.WARN if findings else CheckResult.PASS
         return Result(outcome, "\n".join(lines))
+
+    def _describe_pods(self, count: int) -> str:
+        return "" if self._cluster.is_local else f" in {format_count(count, 'pod')}"
 
     def _check_bandwidth(self) -> Result:
         job = self._refresh()
@@ -128,11 +132,14 @@ class SelfTest:
         job = self._wait(
             f"step {TRAINING_STEPS}", lambda job: job.step >= TRAINING_STEPS and job.last_checkpoint is not None
         )
-        if not float(job.loss or "nan") < MAX_TRAINED_LOSS:
-            return Result(
-                CheckResult.FAIL, f"The loss is {job.loss} at step {job.step}, but should be below {MAX_TRAINED_LOSS}."
-            )
-        return Result(CheckResult.PASS, f"The loss is {job.loss} at step {job.step} (untrained: {UNTRAINED_LOSS}).")
+        return self._judge_loss(job)
+
+    def _judge_loss(self, job: JobSummary) -> Result:
+        limit = self.untrained_loss - MIN_LOSS_DECREASE
+        detail = f"The loss is {job.loss} at step {job.step}"
+        if not float(job.loss or "nan") < limit:
+            return Result(CheckResult.FAIL, f"{detail}, but should be below {limit:.1f}.")
+        return Result(CheckResult.PASS, f"{detail} (untrained: {self.untrained_loss}).")
 
     def _check_transport(self) -> Result:
         spec = self._job["spec"]
@@ -159,7 +166,7 @@ class SelfTest:
         return self._check_recovery(0, "SIGSTOP", Reason.HANG)
 
     def _check_recovery(self, rank: int, signal: str, expected: Reason) -> Result:
-        before = self._wait("all pods to run", lambda job: len(_list_pods(job)) == job.nodes)
+        before = self._wait("all ranks to run", lambda job: len(_list_pods(job)) == job.nodes)
         self._send_signal(before, rank, signal)
         self._injected_faults += 1
         step = self._wait_until_resumed(before)

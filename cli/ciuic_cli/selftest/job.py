@@ -66,7 +66,8 @@ def build_job(name: str, template: Json, overrides: Json, deadline_seconds: int)
 
 
 def build_test_job(metadata: Json, spec: Json) -> Json:
-    """Return a job that trains the Tiny model until it is stopped, on the hardware that `spec` describes."""
+    """Return a job that trains, by default the Tiny model, until it is stopped, on the hardware that `spec`
+    describes."""
     spec |= {
         "training": {
             "steps": 10**6,

@@ -1,39 +1,31 @@
-"""The examples on the help pages, and the layout of the main page."""
+"""The layout of the help pages, and advice for the commands and options that other tools have."""
 
 import copy
-import inspect
 import re
-import sys
-from pathlib import Path
 from typing import Any
 
-import typer
 from typer.core import TyperCommand, TyperGroup, TyperOption
-from typer.models import CommandInfo
 
-PROGRAM = "deepseekjob" if Path(sys.argv[0]).name == "deepseekjob" else "kubectl deepseek"
-EVERYDAY_COMMANDS = ("run", "list", "status", "logs", "wait", "stop", "resume", "delete", "download", "dashboard")
-OTHER_COMMANDS = {
-    "Find a problem": ("diagnostics", "exec", "doctor"),
-    "Intervene in a job": ("restart", "checkpoints", "avoid-node", "chaos"),
-    "Write a job file": ("convert", "lr"),
-    "Check the cluster": ("selftest", "nodes", "version"),
-}
-"""The main page describes the everyday commands, and only names these."""
+from .places import CLUSTER, MACHINE, Place
+
+CLUSTER_OPTIONS = ("--namespace", "--context", "--kubeconfig", "--all-namespaces")
 EQUIVALENTS = {
     **dict.fromkeys(("submit", "apply", "create"), "run -f FILE"),
     **dict.fromkeys(("launch", "start", "sbatch"), "run -- COMMAND"),
     **dict.fromkeys(("cancel", "kill", "suspend"), "stop NAME"),
     **dict.fromkeys(("get", "ls", "ps", "queue"), "list"),
+    **dict.fromkeys(("train", "sft", "fine-tune", "tune"), "finetune MODEL DATA"),
+    **dict.fromkeys(("export", "merge"), "checkpoints export NAME DESTINATION"),
     "describe": "status NAME",
     "history": "status NAME --history",
     "top": "dashboard",
     "ssh": "exec NAME",
+    "resume": "run --name NAME -- COMMAND",
 }
 """The command for each name that people know from other tools."""
 RUN_PANELS = {
     "Resources": ("--nodes", "--gpus", "--accelerator", "--cpu", "--memory", "--class", "--queue"),
-    "Code and data": (
+    "Environment": (
         "--image",
         "--requirements",
         "--no-requirements",
@@ -50,6 +42,7 @@ RUN_PANELS = {
         "--resume-args",
         "--checkpoint-directory",
         "--checkpoint-pattern",
+        "--checkpoint-exclude",
     ),
     "Store": ("--store", "--store-secret", "--store-endpoint"),
 }
@@ -63,74 +56,74 @@ RUN_EQUIVALENTS = {
     **dict.fromkeys(("-N", "--nnodes", "--num-nodes"), "--nodes COUNT"),
     **dict.fromkeys(("-p", "--partition"), "--queue NAME or --class NAME"),
     **dict.fromkeys(("-t", "--timeout"), "--time DURATION"),
+    **dict.fromkeys(("--model", "--model_name_or_path", "--dataset"), "the command `finetune MODEL DATA`"),
     "--mem": "--memory SIZE, such as 64Gi",
     "--job-name": "--name NAME",
 }
 """The advice for each option that people know from other tools."""
-EXAMPLES = {
-    "": ("run --nodes 2 --gpus 8 -- torchrun train.py", "logs my-job --follow", "download my-job"),
-    "run": (
-        "run --nodes 2 --gpus 8 -- torchrun train.py --lr 3e-4",
-        "run --local -- torchrun --nproc-per-node 4 train.py",
-        "run --gpus 0 --name my-job --detach -- python train.py",
-        "run --secret HF_TOKEN --time 12h -l sweep=lr -- torchrun train.py",
-        "run --resume my-job -- torchrun train.py",
-        "run --dry-run -o yaml -- torchrun train.py",
-        "run -f job.yaml",
-    ),
-    "convert": ("convert pytorchjob.yaml",),
-    "lr": ("lr job.yaml",),
-    "list": ("list", "list -A -l team=research"),
-    "status": ("status my-job", "status my-job --watch", "status my-job --history"),
-    "logs": ("logs my-job --follow", "logs my-job --rank 3"),
-    "wait": ("wait my-job", "wait -l sweep=lr --timeout 3600"),
-    "dashboard": ("dashboard", "dashboard my-job"),
-    "exec": ("exec my-job", "exec my-job --rank 8 -- nvidia-smi"),
-    "diagnostics": ("diagnostics my-job",),
-    "doctor": ("doctor", "doctor my-job"),
-    "stop": ("stop my-job", "stop -l sweep=lr --timeout 0"),
-    "resume": ("resume my-job",),
-    "restart": ("restart my-job", "restart my-job --rehearse", "restart my-job --from-step 900"),
-    "delete": ("delete my-job other-job", "delete my-job --purge", "delete --purge --older-than 30d"),
-    "avoid-node": ("avoid-node my-job gpu-07", "avoid-node my-job gpu-07 --undo"),
-    "download": ("download my-job", "download my-job ./model --checkpoint latest"),
-    "checkpoints": ("checkpoints list my-job", "checkpoints save my-job"),
-    "checkpoints save": ("checkpoints save my-job",),
-    "checkpoints list": ("checkpoints list my-job",),
-    "checkpoints verify": ("checkpoints verify my-job --step 1000",),
-    "checkpoints export": ("checkpoints export my-job s3://models/my-model",),
-    "checkpoints fork": ("checkpoints fork my-job team/lower-lr --step 1000",),
-    "checkpoints pin": ("checkpoints pin my-job --step 1000 --reason baseline",),
-    "checkpoints unpin": ("checkpoints unpin my-job --step 1000",),
-    "checkpoints prune": ("checkpoints prune my-job --keep-last 2", "checkpoints prune my-job --keep-last 2 --delete"),
-    "nodes": ("nodes",),
-    "selftest": ("selftest",),
-    "chaos": ("chaos kill my-job --rank 1",),
-    "version": ("version", "version --client"),
-}
-"""The command lines that each help page shows, without the program's name. The main page has the empty name."""
 
 
-def list_examples(page: str) -> list[str]:
-    return [f"{PROGRAM} {example}" for example in EXAMPLES.get(page, ())]
+def list_examples(place: Place, page: str) -> list[str]:
+    return [f"{place.program} {example}" for example in place.examples.get(page, ())]
 
 
 class MainPage(TyperGroup):
-    """The top-level command, with a short help page and advice for commands that other tools have."""
+    """The top-level command. It fits all subcommands to its place."""
+
+    place: Place
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        place = self.place
+        self.commands = {name: command for name, command in self.commands.items() if place.has_command(name)}
+        _fit_page(self, "", place)
+        width = max(map(len, place.other_commands)) + 1
+        groups = [f"{task + ':':<{width}}  {', '.join(names)}" for task, names in place.other_commands.items()]
+        self.epilog = "\n\n".join([*groups, self.epilog or ""])
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         page = copy.copy(self)
-        page.commands = {name: self.commands[name] for name in EVERYDAY_COMMANDS}
+        page.commands = {name: self.commands[name] for name in self.place.everyday_commands}
         TyperGroup.format_help(page, ctx, formatter)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        if args[0] in EQUIVALENTS and not ctx.resilient_parsing:
-            ctx.fail(f"There is no command {args[0]!r}. Use `{PROGRAM} {EQUIVALENTS[args[0]]}`.")
+        name = args[0]
+        if not self.place.has_command(name) and not ctx.resilient_parsing:
+            equivalent = EQUIVALENTS.get(name, "")
+            if self.place.has_command(equivalent.partition(" ")[0]):
+                ctx.fail(f"There is no command {name!r}. Use `{self.place.program} {equivalent}`.")
+            if CLUSTER.has_command(name) or MACHINE.has_command(name):
+                ctx.fail(f"There is no command {name!r} here. {self.place.missing_commands.format(name=name)}")
         return super().resolve_command(ctx, args)
 
 
-class RunPage(TyperCommand):
-    """The command `run`, with its options in panels and advice for options that other tools have."""
+class ClusterPage(MainPage):
+    place = CLUSTER
+
+
+class MachinePage(MainPage):
+    place = MACHINE
+
+
+class StartPage(TyperCommand):
+    """A command that starts a job, with advice for options that other tools have."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except Exception as error:  # Its class is that of Click or, in later versions, of Typer.
+            name = getattr(error, "option_name", "")
+            advice = RUN_EQUIVALENTS.get(name, "")
+            shown = [option.opts[0] for option in self.params if not getattr(option, "hidden", False)]
+            if advice and (not advice.startswith("--") or advice.split()[0] in shown):
+                ctx.fail(f"There is no option {name}. Use {advice}.")
+            raise
+
+
+class RunPage(StartPage):
+    """The command `run`, with its options in panels."""
+
+    allow_interspersed_args = False
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         for title, names in RUN_PANELS.items():
@@ -139,34 +132,28 @@ class RunPage(TyperCommand):
                     option.rich_help_panel = title
         super().format_help(ctx, formatter)
 
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        try:
-            return super().parse_args(ctx, args)
-        except typer.TyperException as error:
-            if (name := getattr(error, "option_name", None)) in RUN_EQUIVALENTS:
-                ctx.fail(f"There is no option {name}. Use {RUN_EQUIVALENTS[name]}.")
-            raise
+
+def _fit_page(command: Any, page: str, place: Place) -> None:
+    """Give a command and its subcommands the texts, the options and the examples of a place."""
+    # Typer would keep the line breaks of a docstring, and add more to fit the terminal.
+    command.help = re.sub(r"(?<=\S)\n(?=\w|`)", " ", place.texts.get(page) or command.help or "")
+    command.epilog = "\n\n".join(["Examples:", *list_examples(place, page)])  # Typer joins the lines of a paragraph.
+    for parameter in command.params:
+        name = parameter.opts[0] if isinstance(parameter, TyperOption) else parameter.name
+        parameter.help = place.texts.get(f"{page} {name}") or place.texts.get(name) or parameter.help
+        parameter.hidden = name in place.hidden_options or f"{page} {name}" in place.hidden_options
+        if place.is_local and name == "--local":
+            parameter.default = True
+        if place.is_local and name in CLUSTER_OPTIONS:
+            parameter.callback = _refuse_cluster_option
+    for name, child in getattr(command, "commands", {}).items():
+        _fit_page(child, f"{page} {name}".strip(), place)
 
 
-def complete_help_pages(app: typer.Typer) -> None:
-    """Add the examples to the help pages of all registered commands, and the other commands to the main page."""
-    width = max(map(len, OTHER_COMMANDS)) + 1
-    groups = [f"{task + ':':<{width}}  {', '.join(names)}" for task, names in OTHER_COMMANDS.items()]
-    app.info.epilog = "\n\n".join([*groups, _format_examples("")])
-    for command in app.registered_commands:
-        _complete_page(command, command.name or "")
-    for group in app.registered_groups:
-        assert group.name is not None and group.typer_instance is not None
-        group.epilog = _format_examples(group.name)
-        for command in group.typer_instance.registered_commands:
-            _complete_page(command, f"{group.name} {command.name}")
-
-
-def _complete_page(command: CommandInfo, page: str) -> None:
-    # Typer would keep the line breaks of the docstring, and add more to fit the terminal.
-    command.help = re.sub(r"(?<=\S)\n(?=\w|`)", " ", command.help or inspect.getdoc(command.callback) or "")
-    command.epilog = _format_examples(page)
-
-
-def _format_examples(page: str) -> str:
-    return "\n\n".join(["Examples:", *list_examples(page)])  # Typer joins the lines of a paragraph.
+def _refuse_cluster_option(ctx: Any, option: Any, value: object) -> object:
+    if value:
+        ctx.fail(
+            f"{MACHINE.program} works on this machine, so it has no option {option.opts[0]}. For a cluster, write"
+            f" `{CLUSTER.program}` instead of `{MACHINE.program}`."
+        )
+    return value

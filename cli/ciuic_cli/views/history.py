@@ -12,6 +12,7 @@ from ciuic_api.reasons import HARDWARE_REASONS
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import RECENT_FAILURES, TERMINAL, Failure, RestartCounts
 from ciuic_api.status.resume import CONTINUED, ResumeOutcome
+from ciuic_cli.common.console import is_local
 from deepseekjob.cluster.job_summary import JobSummary
 
 from .tables import create_table
@@ -165,7 +166,8 @@ def _format_recovery(entry: Failure, job: JobSummary) -> str:
 
 def _render_stages(history: Sequence[Failure]) -> Table:
     table = create_table(())
-    for heading in ("#", *(stage.replace("_", " ").upper() for stage in STAGES), "ALL"):
+    names = {"pods": "prepare"} if is_local.get() else {}
+    for heading in ("#", *(names.get(stage, stage).replace("_", " ").upper() for stage in STAGES), "ALL"):
         table.add_column(heading, justify="right")
     for number, entry in enumerate(history, 1):
         if entry.stages is None:

@@ -20,7 +20,7 @@ from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import RestartPreview, ResumeOutcome, ResumeStatus
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveStatus
 from ciuic_api.wire.messages import Tier
-from ciuic_cli.common.console import adapt_commands
+from ciuic_cli.common.console import adapt_commands, is_local
 from deepseekjob.cluster.job_summary import JobSummary, describe_excluded_nodes
 
 from .history import add_cause, format_ettr, format_restarts, has_nothing_to_resume
@@ -81,7 +81,7 @@ def render_job(job: JobSummary, now: datetime, options: str = "", *, cropped: bo
     if details.row_count:
         parts += [Text(), details]
     pods: list[RenderableType] = []
-    if job.pods:
+    if job.pods and not is_local.get():
         pods = [Text(), _render_pods(job, now)]
     advice = _render_advice(job, now, options)
     if cropped:
@@ -94,6 +94,8 @@ def render_job_list(jobs: Sequence[JobSummary], now: datetime, all_namespaces: b
     headings = ["JOB", "STATE", "REASON", "READY", "RESTARTS", "STEP", "LOSS", "AGE"]
     if all_namespaces:
         headings.insert(0, "NAMESPACE")
+    if is_local.get():
+        headings.remove("READY")
     table = create_table(headings, right_aligned=("RESTARTS", "LOSS"))
     causes = Table.grid(Column(no_wrap=True), Column(overflow="fold"), padding=(0, 2))
     for job in jobs:
@@ -103,8 +105,8 @@ def render_job_list(jobs: Sequence[JobSummary], now: datetime, all_namespaces: b
         age = " ".join(_format_age(job.created, now).split()[:2])  # Only the larger unit.
         state = _render_state(job.state)
         restarts = str(job.restarts.total)
-        ready = f"{job.ready_pods}/{job.nodes}"
-        table.add_row(*names, state, job.reason, ready, restarts, _format_step(job), job.loss or "", age)
+        ready = [] if is_local.get() else [f"{job.ready_pods}/{job.nodes}"]
+        table.add_row(*names, state, job.reason, *ready, restarts, _format_step(job), job.loss or "", age)
         for problem in filter(None, (job.problem, *job.other_warnings)):
             causes.add_row(Text("/".join(names), _get_style(problem)), Text(_shorten(problem.cause)))
     if causes.row_count:
@@ -285,7 +287,7 @@ def _list_attempt(job: JobSummary) -> _Rows:
         yield "restart", Text(add_cause(job.start.kind, job.start.cause))
     if job.resume is not None and job.resume.attempt == job.attempt and not is_fresh:
         yield "resume", _render_resume(job.resume)
-    if job.launch_mode:
+    if job.launch_mode and not is_local.get():
         yield "command", LAUNCH_MODES.get(job.launch_mode, job.launch_mode)
     if job.adapters:
         yield "adapters", _join_with_dots(map(_format_adapter, job.adapters))
@@ -370,7 +372,7 @@ def _format_adapter(adapter: AdapterStatus) -> str:
 
 def _render_requested_saves(saves: SaveStatus) -> Text:
     if saves.limitation is None:
-        return Text("saves its last step before a drain, a suspension or an update")
+        return Text("saves its last step" + ("" if is_local.get() else " before a drain, a suspension or an update"))
     if saves.on_request:
         return _render_limitation("saves only at some steps", saves.limitation)
     return _render_limitation("cannot be asked to save", saves.limitation)
@@ -398,7 +400,7 @@ def _render_resume(resume: ResumeStatus) -> Text:
     # With a remedy, the cause is already shown as the job's problem or as a warning.
     if resume.cause and resume.remedy is None:
         return Text.assemble(outcome, f": {resume.cause}")
-    return outcome
+    return Text(resume.describe_outcome(), outcome.style)
 
 
 def _render_progress(job: JobSummary, total: int, width: int = BAR_WIDTH) -> Table:
@@ -435,7 +437,7 @@ def _join_with_dots(parts: Iterable[str]) -> Text:
 
 
 def _format_checkpoint(checkpoint: ObservedCheckpoint, tier: str, now: datetime) -> str:
-    return f"{checkpoint.step} ({tier}), {_format_age(checkpoint.at, now)} ago"
+    return f"step {checkpoint.step} ({tier}), {_format_age(checkpoint.at, now)} ago"
 
 
 def _render_pods(job: JobSummary, now: datetime) -> Table:

@@ -70,9 +70,8 @@ def open_repository(cluster: Cluster, location: RunLocation) -> Iterator[Checkpo
     """Yield the checkpoints of a run. Raises ClientError, also for the errors of the store that leave the block."""
     with open_run_store(cluster, location) as store:
         if location.job is None and not store.list_directories(f"{location.prefix}/"):
-            raise NotFoundError(
-                f"nothing is stored in {location.uri}; check the name of the job, the namespace, --run and --store"
-            )
+            names = "the name of the run" if cluster.is_local else "the name of the job, the namespace"
+            raise NotFoundError(f"nothing is stored in {location.uri}; check {names}, --run and --store")
         yield CheckpointRepository(store, location.prefix, compatibility_key="")
 
 

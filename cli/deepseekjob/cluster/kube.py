@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 import urllib3
 import websocket
@@ -445,23 +446,24 @@ class Cluster:
         read_timeout: bool = True,
     ) -> urllib3.BaseHTTPResponse:
         """Send an API request and return the response with its body unread. Raises ClientError for an error status."""
-        from kubernetes import client
-
-        headers = {"Accept": "application/json", "Content-Type": content_type}
-        prepared = self._api.param_serialize(
-            method,
-            path,
-            query_params=list((query or {}).items()),
-            header_params=headers,
-            body=body,
-            auth_settings=["BearerToken"],
-        )
-        timeout = (CALL_SECONDS, CALL_SECONDS if read_timeout else None)
+        # The client's own methods for a request differ between its versions, but its connections and login do not.
+        configuration = self._api.configuration
+        headers = self._api.default_headers | {"Accept": "application/json", "Content-Type": content_type}
+        if login := configuration.auth_settings().get("BearerToken"):
+            headers[login["key"]] = login["value"]
+        url = configuration.host + path + (f"?{urlencode(query)}" if query else "")
         try:
-            response: urllib3.BaseHTTPResponse = self._api.call_api(*prepared, _request_timeout=timeout).response
-        except (urllib3.exceptions.HTTPError, OSError, client.ApiException) as error:  # The last wraps TLS errors.
-            host = self._api.configuration.host
-            raise ApiUnreachableError(f"the API server at {host} is unreachable ({_root_cause(error)})") from error
+            response: urllib3.BaseHTTPResponse = self._api.rest_client.pool_manager.request(
+                method,
+                url,
+                body=None if body is None else json.dumps(self._api.sanitize_for_serialization(body)),
+                headers=headers,
+                timeout=urllib3.Timeout(connect=CALL_SECONDS, read=CALL_SECONDS if read_timeout else None),
+                preload_content=False,
+            )
+        except (urllib3.exceptions.HTTPError, OSError) as error:
+            cause = _root_cause(error)
+            raise ApiUnreachableError(f"the API server at {configuration.host} is unreachable ({cause})") from error
         if response.status >= 400:
             raise _translate_error(response.status, response.data)
         return response
@@ -562,7 +564,7 @@ def _connect_in_cluster(configuration: Any, namespace: str | None) -> Cluster:
         default_namespace = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace").read_text().strip()
     except (config.ConfigException, OSError) as error:
         raise ClientError(
-            "there is no kubeconfig; set KUBECONFIG or pass --kubeconfig, or add --local to use this machine"
+            "there is no kubeconfig; set KUBECONFIG or pass --kubeconfig, or write `deepseekjob` to use this machine"
         ) from error
     return Cluster(_create_api_client(configuration), namespace or default_namespace)
 

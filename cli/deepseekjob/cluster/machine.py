@@ -1,4 +1,4 @@
-"""The runs of `run --local`, behind the interface of a cluster, so that every view works on them.
+"""The runs of `deepseekjob run`, behind the interface of a cluster, so that every view works on them.
 
     deepseekjob-runs/
       state/NAME/    the job with its status, its records, its log and the key that signs its paths
@@ -9,25 +9,29 @@ The runner holds the lock of its state directory, and is the only writer of the 
 in a separate file. The views see one pod, whose log continues across all agents of the run.
 """
 
+import importlib.util
 import json
 import os
 import platform
 import shutil
+import sys
 import time
 import uuid
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
 from ciuic_api import PLURAL, names
+from ciuic_api.installation import INSTALL_TRAINER
 from ciuic_api.reasons import Reason
 from ciuic_api.records import RECORD_PLURAL
 from ciuic_api.spec.job_class import JobClass
 from ciuic_api.spec.pod.merge import merge_template
-from ciuic_api.status.job import TERMINAL, State
+from ciuic_api.status.job import TERMINAL, JobStatus, State
+from ciuic_api.wire.agent_config import CACHE_ENV
 from deepseekjob.errors import ClientError, NotFoundError
 from deepseekjob.notices import report_hint
 
@@ -45,7 +49,27 @@ POLL_SECONDS = 0.1
 
 def require_linux() -> None:
     if platform.system() != "Linux":
-        raise ClientError(f"--local needs Linux, but this is {platform.system()}; use a Linux machine or a cluster")
+        raise ClientError(f"a local run needs Linux, but this is {platform.system()}; use a Linux machine or WSL2")
+
+
+PREPARING = "Preparing"
+_PREPARING_REASONS = (
+    Reason.CREATING_PODS,
+    Reason.WAITING_FOR_PODS,
+    Reason.WAITING_FOR_AGENTS,
+    Reason.PREPARING_PODS,
+    Reason.RUNNING_PREFLIGHT,
+)
+
+
+def has_trainer() -> bool:
+    return importlib.util.find_spec("deepspeed") is not None
+
+
+def require_trainer() -> None:
+    """Raise ClientError unless the packages of the built-in trainer are installed."""
+    if not has_trainer():
+        raise ClientError(f"the built-in trainer is not installed in {sys.prefix}; run `{INSTALL_TRAINER}`")
 
 
 def find_root() -> Path:
@@ -148,6 +172,16 @@ class Machine(Cluster):
                 file.write(bytes(self.root.resolve()) + b"\n")
         return run
 
+    def add_trainer_variables(self, environ: Mapping[str, str]) -> dict[str, str]:
+        """Return the environment of a run, a preview, an export or a chat. All of them share the user's model
+        caches."""
+        variables = {CACHE_ENV: str(self.root / ".cache"), "TORCH_DISABLE_NATIVE_JIT": "1"}  # That needs a compiler.
+        home = environ.get("HOME", "")
+        if os.access(home, os.W_OK):  # Without these variables, the trainer prefers the job's cache.
+            caches = environ.get("XDG_CACHE_HOME") or f"{home}/.cache"
+            variables |= {"HF_HOME": f"{caches}/huggingface", "MODELSCOPE_CACHE": f"{home}/.cache/modelscope"}
+        return {**variables, **environ}
+
     def _list_places(self) -> list[Path]:
         with suppress(FileNotFoundError):
             return [Path(os.fsdecode(line)) for line in (self.root / "places").read_bytes().splitlines()]
@@ -165,7 +199,7 @@ class Machine(Cluster):
 
     def get_run(self, name: str) -> RunDirectory:
         if not names.OBJECT_NAME.fullmatch(name):
-            raise NotFoundError(f"{name!r} is not the name of a run; `deepseekjob list --local` lists the runs")
+            raise NotFoundError(f"{name!r} is not the name of a run; `deepseekjob list` lists the runs")
         return RunDirectory(self.root / "state" / name)
 
     def read_cluster_uid(self) -> str:
@@ -189,15 +223,17 @@ class Machine(Cluster):
         run = self.get_run(name)
         recorded = run.read_job()
         if recorded is None:
-            raise NotFoundError(f"there is no run {name} in {self.root}; `deepseekjob list --local` lists the runs")
+            raise NotFoundError(
+                f"there is no run {name} in {self.root}; `deepseekjob list` lists the runs. For one that was started in"
+                f" another directory, change to that directory or set {ROOT_ENV}"
+            )
         job = merge_template(recorded.body, run.read("requests"))
         status = read_status(job).model_copy(update={"next_incarnation": 1})
         if status.state not in TERMINAL and not run.is_running():  # A killed runner could not record this.
             job["spec"].setdefault("runPolicy", {})["suspend"] = True
-            message = f"The run is stopped. To continue it, {_describe_repeat(name)}."
-            stopped = {"state": State.SUSPENDED, "reason": str(Reason.SUSPENDED), "message": message, "ready_pods": 0}
+            stopped = {"state": State.SUSPENDED, "reason": str(Reason.SUSPENDED), "ready_pods": 0}
             status = status.model_copy(update=stopped | dict.fromkeys(("problem", "wait", "eta_seconds")))
-        return job | {"status": json.loads(names.localize_commands(json.dumps(status.to_json())))}
+        return job | {"status": _localize_status(status, name)}
 
     def list_objects(self, path: str, selector: str = "") -> list[Json]:
         objects = [self.get_job(file.parent.name) for file in sorted(self.root.glob("state/*/job.json"))]
@@ -251,13 +287,15 @@ class Machine(Cluster):
         run = self.get_run(name)
         descriptor = run.try_lock()
         if descriptor is None:
-            raise ClientError(f"run {name} is still running; stop it first with `deepseekjob stop --local {name}`")
+            raise ClientError(f"run {name} is still running; stop it first with `deepseekjob stop {name}`")
         shutil.rmtree(run.path)
         os.close(descriptor)
 
     def suspend(self, job: Json, suspended: bool) -> None:
         if not suspended:
-            raise ClientError(f"a local run has no operator to resume it; {_describe_repeat(job['metadata']['name'])}")
+            raise ClientError(
+                f"a stopped run has no process that could resume it; {_describe_repeat(job['metadata']['name'])}"
+            )
         super().suspend(job, suspended)
 
     def _patch_job(self, job: Json, body: Json) -> None:
@@ -272,8 +310,26 @@ class Machine(Cluster):
     _start_command = _call
 
 
+def _localize_status(status: JobStatus, name: str) -> Json:
+    """Return a status without the pod that stands for the agent's process, and with the commands of a local run."""
+    updates: Json = {}
+    if Reason.parse(status.reason) in _PREPARING_REASONS:
+        message = "The run is checking this machine and its checkpoints."
+        updates = {"reason": PREPARING, "message": message, "wait": None}
+    elif status.state is State.SUSPENDING:
+        updates = {"message": "The run is saving and stopping.", "wait": None}
+    elif status.state is State.SUSPENDED:
+        updates = {"message": f"The run is stopped. To continue it, {_describe_repeat(name)}."}
+    fields = status.model_copy(update=updates).to_json()
+    for problem in (fields.get("problem", {}), *fields.get("warnings", ()), *fields.get("failureHistory", ())):
+        for field in ("slot", "pod", "node"):
+            problem.pop(field, None)
+    localized: Json = json.loads(names.localize_commands(json.dumps(fields)))
+    return localized
+
+
 def _describe_repeat(name: str) -> str:
-    return f"repeat its command with `deepseekjob run --local --name {name}`"
+    return f"repeat its command with `--name {name}`"
 
 
 def _read_log(run: RunDirectory, follow: bool) -> Iterator[bytes]:

@@ -191,6 +191,8 @@ def build_store_settings(
         check_run_name(run)
     settings: Json = {"path": path, "run": run, "secretName": secret}
     if endpoint:
+        if not endpoint.startswith(("http://", "https://")):
+            raise ClientError(f"--store-endpoint is {endpoint!r}; write a URL, such as https://{endpoint}")
         settings["s3"] = {"endpoint": endpoint}
     return {name: value for name, value in settings.items() if value}
 

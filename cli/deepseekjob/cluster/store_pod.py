@@ -31,6 +31,7 @@ from .job_summary import get_annotations, get_container_status
 from .kube import EXEC_TIMEOUT_SECONDS, Cluster, ExecStream, Json
 from .liveness import LEASE_PATH
 from .location import RunLocation
+from .machine import Machine
 from .quota import list_limit_rules, read_free_quota
 from .store_pod_spec import LIMITS, build_pod, fit_resources, may_run_as_root
 
@@ -77,8 +78,8 @@ def run_in_pod(
     command += [f"--{option}={location.s3[option]}" for option in ("endpoint", "region") if location.s3.get(option)]
     if config.path_style is not None:
         command.append("--path-style" if config.path_style else "--no-path-style")
-    if cluster.is_local:
-        return subprocess.call([sys.executable, "-P", *command[1:]])
+    if isinstance(cluster, Machine):
+        return subprocess.call([sys.executable, "-P", *command[1:]], env=cluster.add_trainer_variables(os.environ))
     location.check()
     if config.directory is not None:
         with closing(StoreServer(cluster, location, may_use_job=False)) as server:

@@ -1,26 +1,25 @@
 """Checks the constraints of a job that pydantic leaves to the API server: ranges, list keys and CEL rules."""
 
+import importlib.util
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
+from ciuic_api.installation import INSTALL_CEL, INSTALL_TRAINER
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.validation import find_pod_errors
 from deepseekjob.errors import ClientError
-
-try:
-    from cel_expr_python import cel
-except ModuleNotFoundError:
-    raise ClientError(
-        "local runs need the package cel-expr-python; install deepseekjob on Linux with Python 3.11 to 3.14"
-    ) from None
 
 Json = dict[str, Any]
 
 
 def find_rule_errors(spec: JobSpec) -> list[str]:
-    """Return the reasons why an API server would refuse to create a job with this spec. Paths must be absolute."""
+    """Return the reasons why an API server would refuse to create a job with this spec. Paths must be absolute.
+
+    Raises ClientError if the CEL library is not installed.
+    """
+    _require_cel(spec)
     if errors := find_pod_errors(spec):  # It checks the types in the fields that pydantic takes as plain dictionaries.
         return errors
     fields = list(_list_fields("spec", spec.to_json(), _build_schema()))
@@ -33,6 +32,17 @@ def find_rule_errors(spec: JobSpec) -> list[str]:
             if _build_environment().compile(rule["rule"]).eval(data={"self": value}).value() is not True:
                 errors.append(_describe_violation(path, value, rule["message"]))
     return errors
+
+
+def _require_cel(spec: JobSpec) -> None:
+    if importlib.util.find_spec("cel_expr_python") is not None:
+        return
+    if spec.training is not None:
+        raise ClientError(f"the built-in trainer is not installed; run `{INSTALL_TRAINER}`")
+    raise ClientError(
+        f"the package cel-expr-python is missing, which checks a job on this machine; run `{INSTALL_CEL}`. It exists"
+        " for Python 3.11 to 3.14, but not for Alpine or CentOS 7. `deepseekjob run -- COMMAND` works without it"
+    )
 
 
 def _list_fields(path: str, value: Any, schema: Json) -> Iterator[tuple[str, Any, Json]]:
@@ -74,7 +84,9 @@ def _build_schema() -> Json:
 
 
 @cache
-def _build_environment() -> cel.Env:
+def _build_environment() -> Any:
     """Return an environment with `isSorted`, the only function in the rules that Kubernetes adds to standard CEL."""
+    from cel_expr_python import cel
+
     is_sorted = cel.Overload("is_sorted", cel.Type.BOOL, [cel.Type.LIST], True, lambda items: items == sorted(items))
     return cel.NewEnv(variables={"self": cel.Type.DYN}, functions=[cel.FunctionDecl("isSorted", [is_sorted])])

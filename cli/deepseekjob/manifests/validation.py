@@ -70,6 +70,17 @@ MISPLACED_FIELDS = {
     ),
 }
 """The remedies for fields that other kinds of jobs have directly below `spec`."""
+FOREIGN_SETTINGS = {
+    **dict.fromkeys(("model_name_or_path", "base_model"), "model.pretrained"),
+    **dict.fromkeys(("dataset", "dataset_name"), "data.path"),
+    **dict.fromkeys(("num_train_epochs", "num_epochs"), "epochs"),
+    **dict.fromkeys(("cutoff_len", "max_length", "max_seq_length"), "sequenceLength"),
+    **dict.fromkeys(("quantization_bit", "load_in_4bit"), "lora.quantize: true"),
+    **dict.fromkeys(("r", "lora_r", "lora_rank"), "lora.rank"),
+    "per_device_train_batch_size": "microBatchSize",
+    "gradient_accumulation_steps": "accumulation.steps",
+}
+"""The fields of `training` for the settings of LLaMA-Factory, TRL and Axolotl whose names are not similar."""
 MAIN_FIELDS = {"learningRate": "peak", "checkpoint": "path", "data": "path", "model": "pretrained"}
 """For objects that are often given as a single value, the field that this value belongs in."""
 
@@ -121,7 +132,9 @@ def parse_submission(text: str, file: str, *, is_final: bool = True) -> Submissi
 def _validate_document(document: Any, file: str) -> Json:
     if not isinstance(document, dict) or not isinstance(document.get("metadata"), dict):
         raise ClientError(
-            f"{file} contains a document that is not a Kubernetes object: it needs apiVersion, kind and metadata"
+            f"{file} is not a job file, which has apiVersion, kind, metadata and spec. `kubectl deepseek finetune MODEL"
+            " DATA --dry-run -o yaml` prints one to edit, with the block `training` in its place. If this is the file"
+            f" of another program, use `kubectl deepseek run -- COMMAND {shlex.quote(file)}`"
         )
     kind = document.get("kind")
     version = document.get("apiVersion")
@@ -159,7 +172,7 @@ def validate_job(job: Json, file: str, *, is_final: bool = True) -> list[str]:
     _check_name(job["metadata"]["name"], file)
     spec = job.get("spec")
     if not isinstance(spec, dict):
-        raise ClientError(f"{file}: spec is missing; see docs/reference/api.md")
+        raise ClientError(f"{file}: spec is missing; add it with `training` or `command`")
     if size_error := find_size_error(spec) or limit_metadata(job["metadata"])[2]:
         raise ClientError(f"{file}: {size_error}")
     match spec:
@@ -264,7 +277,7 @@ def _format_error(problem: Mapping[str, Any]) -> str:
         )
     field = _format_path(location)
     if kind == "missing":
-        return f"{field} is missing; see docs/reference/api.md"
+        return f"{field} is missing; add it"
     if kind == "tuple_type" and location[-1] == "env":
         return f"{field} must be a list; write [{{name: NAME, value: VALUE}}]"  # The values may be secret.
     if remedy := _suggest_remedy(problem):
@@ -294,9 +307,16 @@ def _suggest_remedy(problem: Mapping[str, Any]) -> str | None:
         case "model_type" if is_scalar and location[-1] in MAIN_FIELDS and not isinstance(value, bool):
             return f"it must be an object; write {{{MAIN_FIELDS[location[-1]]}: {value}}}"
         case "model_type":
-            return "it must be an object; see docs/reference/api.md, or write {} for the defaults"
+            return f"it must be an object; write {{}} for the defaults, or use {', '.join(_find_fields(location))}"
         case "string_type" if _is_quantity(location):
             return f"add a unit, for example {value}Gi"
+        case "string_type" if isinstance(value, list) and location[-2:] == ("data", "path"):
+            return (
+                "it must be one path; name a directory or a pattern such as data/*.jsonl, or write"
+                f" sources: [{', '.join(f'{{path: {path}}}' for path in value)}]"
+            )
+        case "string_type" if not is_scalar:
+            return "it must be a single string"
         case "string_type":
             return f'it must be a string; write "{value}"'
         case "string_pattern_mismatch" if problem["ctx"]["pattern"] == QUANTITY:
@@ -318,8 +338,8 @@ def _format_unknown_field(location: tuple[int | str, ...]) -> str:
     problem = f"{_format_path(location)} is an unknown field"
     parent = location[:-1]
     name = str(location[-1])
-    if location[-2:] == ("lora", "r"):
-        return f"{problem}; did you mean rank?"
+    if parent[:1] == ("training",) and name in FOREIGN_SETTINGS:
+        return f"{problem}; set training.{FOREIGN_SETTINGS[name]}"
     if not parent and name in MISPLACED_FIELDS:
         return f"{problem}; {MISPLACED_FIELDS[name]}"
     if close := difflib.get_close_matches(name, _find_fields(parent), n=1, cutoff=0.8):
@@ -328,7 +348,9 @@ def _format_unknown_field(location: tuple[int | str, ...]) -> str:
         return f"{problem}; did you mean {' or '.join(places[:3])}?"
     if close := difflib.get_close_matches(name, _find_fields(parent), n=1):
         return f"{problem}; did you mean {close[0]}?"
-    return problem
+    if fields := _find_fields(parent):
+        return f"{problem}; remove it, or use one of {', '.join(fields)}"
+    return f"{problem}; remove it"
 
 
 def _list_field_paths(parent: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:

@@ -12,6 +12,7 @@ import hashlib
 import os
 import posixpath
 import re
+import stat
 import threading
 import time
 import uuid
@@ -26,6 +27,7 @@ from typing import NamedTuple
 import msgspec
 
 from ciuic.protocol.units import format_bytes
+from ciuic_api.data_files import list_data_files
 from ciuic_api.names import WORKSPACE_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.spec.checkpoint import S3_URI_PATTERN
@@ -33,6 +35,7 @@ from ciuic_api.spec.project import DIGEST_PREFIX
 from ciuic_api.wire.agent_config import DATASETS_PATH, Dataset, get_datasets_prefix
 from ciuic_store.backends.base import PART_BYTES, Store, call_with_retries
 from ciuic_store.backends.transfers import FEW_THREADS, MemoryReader, TransferPool
+from ciuic_store.credential_files import may_hold_credentials
 from ciuic_store.datasets import Chunk, File, Manifest, get_chunk_key, get_manifest_key, list_bucket_objects
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
@@ -40,7 +43,6 @@ from deepseekjob.cluster.store import open_run_store
 from deepseekjob.errors import ClientError
 from deepseekjob.notices import format_names, report_hint
 
-from .credentials import may_hold_credentials
 from .snapshot import IGNORE_FILE, read_named_paths, resolve_pod_path
 from .task import Task
 
@@ -50,6 +52,7 @@ GROUP_FILES = 1024
 REPORT_SECONDS = 10.0
 SETTLED_SECONDS = 2.0
 """A file that was changed more recently could change again without getting another time, so its hash is not cached."""
+ADAPTER_FILE = "adapter_model.safetensors"
 SKIPPED_NAMES = (".git", ".DS_Store", "__pycache__")
 _DATA_FILE = re.compile(r".*\.(jsonl?|parquet|csv|txt|gz|zst)")
 
@@ -205,25 +208,73 @@ def list_data_blocks(training: Json) -> list[tuple[str, Json]]:
 def list_training_files(training: Json, base: Path) -> Iterator[tuple[str, Json, Path]]:
     """Yield the field, its block and the file for each path of data that is relative to `base`."""
     for name, block in list_data_blocks(training):
-        value = block["path"]
-        if value.startswith("/") or "://" in value:
-            continue
-        local = _resolve_local_path(base, value)
-        may_be_hub_id = re.fullmatch(r"\w[^/]*/[^/]+", value) and not _DATA_FILE.fullmatch(value)
-        if local.exists() or not may_be_hub_id:
-            yield name, block, local
+        if not block["path"].startswith("/") and is_local_data(block["path"], base):
+            yield name, block, _resolve_local_path(base, block["path"])
+
+
+def is_local_data(value: str, base: Path) -> bool:
+    """Return whether a path of data names files on this machine, instead of a dataset on a hub, in S3 or in a pod."""
+    if "://" in value:
+        return False
+    may_be_hub_id = re.fullmatch(r"\w[^/]*/[^/]+", value) and not _DATA_FILE.fullmatch(value)
+    return _resolve_local_path(base, value).exists() or not (may_be_hub_id or value.startswith("/"))
+
+
+def is_local_model(value: str, base: Path) -> bool:
+    """Return whether `model.pretrained` names a directory on this machine, which may be missing."""
+    return value.startswith((".", "~")) or (bool(value) and (base / value).is_dir())
+
+
+def describe_local_inputs(training: Json, base: Path) -> dict[str, str]:
+    """Return a digest of the content of each local dataset and of an adapter to start from, by the absolute path.
+
+    A dataset counts with the files that the trainer reads. Unchanged files are not read again.
+    """
+    paths = [block["path"] for _, block in list_data_blocks(training) if "://" not in block["path"]]
+    if pretrained := (training.get("model") or {}).get("pretrained"):
+        paths.append(f"{pretrained}/{ADAPTER_FILE}")
+    digests = {}
+    for path in (_resolve_local_path(base, text) for text in paths):
+        with suppress(OSError):  # It is on a hub, or the trainer reports it.
+            digests[str(path)] = _compute_content_digest(path)
+    return digests
+
+
+def _compute_content_digest(source: Path) -> str:
+    files = {path: path.stat() for path in map(Path, list_data_files(str(source)))}
+    progress = _Progress(f"Reading {source}", sum(status.st_size for status in files.values()))
+
+    def hash_file(path: Path) -> str:
+        digest = hashlib.sha256()
+        with path.open("rb") as file:
+            while block := file.read(PART_BYTES):
+                digest.update(block)
+                progress.add(len(block))
+        return digest.hexdigest()
+
+    total = hashlib.sha256()
+    with closing(_Cache(source / "content")) as cache:
+        for path, status in files.items():
+            if stat.S_ISREG(status.st_mode):  # Reading a pipe would use it up.
+                digest = cache.get(_describe_version(path, status), status.st_ctime, partial(hash_file, path))
+                total.update(digest.encode())
+    return total.hexdigest()
 
 
 def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> dict[str, Dataset]:
     """Replace the local files in `spec.training`, which are relative to `base`, and return their entries by path."""
     entries = {}
-    for name, owner, local in list_training_files(training, base):
-        dataset = _scan_dataset(local, f"{name} {owner['path']}", base)
+    files = [(name, owner, "path", local) for name, owner, local in list_training_files(training, base)]
+    model = training.get("model") or {}
+    if not model.get("pretrained", "/").startswith("/") and is_local_model(model["pretrained"], base):
+        files.append(("training.model.pretrained", model, "pretrained", _resolve_local_path(base, model["pretrained"])))
+    for name, owner, key, local in files:
+        dataset = _scan_dataset(local, f"{name} {owner[key]}", base)
         plan.local.append(dataset)
         # With the digest in the path, the rules that keep a run's data from changing also apply to its content.
         short_digest = dataset.digest.removeprefix(DIGEST_PREFIX)[:16]
-        owner["path"] = f"{DATASETS_PATH}/{short_digest}/{local.name}"
-        entries[owner["path"]] = Dataset(source=dataset.digest, path=owner["path"])
+        owner[key] = f"{DATASETS_PATH}/{short_digest}/{local.name}"
+        entries[owner[key]] = Dataset(source=dataset.digest, path=owner[key])
     read_chat_template(training.get("data") or {}, base)
     return entries
 

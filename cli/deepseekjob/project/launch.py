@@ -225,7 +225,7 @@ def _validate_and_locate(cluster: Cluster, job: Json) -> RunLocation:
         raise ClientError(
             f"namespace {cluster.namespace} has no default store for the code and the results; add --store"
             " s3://BUCKET/PREFIX --store-secret NAME, or --store pvc://CLAIM/PREFIX."
-            " To set it once, see docs/guides/run.md"
+            " To set it once, see docs/guides/install.md"
         )
     for warning in validate_job(job, "the job"):
         report_warning(warning)

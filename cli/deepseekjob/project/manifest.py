@@ -1,6 +1,7 @@
 """Builds the manifest that `run` creates. A task's settings take precedence over the job file, if there is one."""
 
 import copy
+import posixpath
 import re
 import zlib
 from contextlib import suppress
@@ -71,6 +72,14 @@ def apply_task(cluster: Cluster, task: Task, job: Json, job_class: JobClass) -> 
         _add_mount(cluster, spec, argument)
     if task.cpu and not _has_cpu_limit(merge_class(job, job_class)) and requires_cpu_limit(cluster):
         spec["resources"].setdefault("limits", {})["cpu"] = task.cpu
+
+
+def choose_hardware(cluster: Cluster, task: Task) -> Json:
+    """Return `ranksPerNode` and the accelerator that a command would get, for a job file that is being written."""
+    spec: Json = {"ranksPerNode": 1}
+    job_class = cluster.find_class(task.class_name)
+    _set_hardware(spec, task, _find_offered_accelerator(cluster, task, job_class), job_class)
+    return spec
 
 
 def apply_settings(task: Task, job: Json, job_class: JobClass, offered: Accelerator | None) -> None:
@@ -153,6 +162,9 @@ def _set_recovery(spec: Json, task: Task) -> None:
         if "directory" not in spec.get("checkpoint", {}):
             raise ClientError("--checkpoint-pattern names the checkpoints in a directory; add --checkpoint-directory")
         spec["checkpoint"]["pattern"] = task.checkpoint_pattern
+    if task.checkpoint_exclude:
+        patterns = [posixpath.normpath(pattern) for pattern in task.checkpoint_exclude]
+        spec.setdefault("checkpoint", {})["exclude"] = patterns
     if task.resume_args:
         spec.setdefault("checkpoint", {})["resumeArgs"] = list(task.resume_args)
     if task.time_limit is not None:

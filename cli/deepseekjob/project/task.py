@@ -71,6 +71,8 @@ class Task:
     checkpoint_pattern: str | None = None
     """The names of the checkpoints in that directory, such as `step-*`. `CIUIC_RESUME_FROM` then names the restored
     one."""
+    checkpoint_exclude: Sequence[str] = ()
+    """Glob patterns for what the script writes and the job must not store, such as `data`. A new pod lacks it."""
     requirements: str | Path | None = None
     """The file to install: a pip requirements file, pyproject.toml or setup.py. By default, it is detected."""
     extras: Sequence[str] = ()

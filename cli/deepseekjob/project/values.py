@@ -4,6 +4,7 @@ Errors name the option.
 """
 
 import math
+import posixpath
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -11,7 +12,7 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path, PurePath
 
-from ciuic_api.names import OBJECT_NAME
+from ciuic_api.names import OBJECT_NAME, RESERVED_ENV
 from ciuic_api.schema import parse_quantity
 from ciuic_api.spec.job import Accelerator
 from ciuic_api.spec.watchdog import MAX_RESTARTS
@@ -51,6 +52,7 @@ def check_values(task: Task) -> Task:
             f"--resume is {task.resume!r}, but it takes the name of a job; `kubectl deepseek list` shows them. Put an"
             " option of your script after --"
         )
+    _check_save_paths(task)
     resume_args = task.resume_args
     if isinstance(resume_args, str):
         resume_args = split_words("--resume-args", resume_args)
@@ -130,6 +132,20 @@ def _check_count(option: str, value: object, lowest: int, highest: int) -> None:
         raise ClientError(f"{option} is {value!r}; use a whole number from {lowest} to {highest}")
 
 
+def _check_save_paths(task: Task) -> None:
+    if task.checkpoint_directory and not posixpath.normpath(task.checkpoint_directory).strip("/"):
+        raise ClientError("--checkpoint-directory is /, which has all files; name the directory of the saves")
+    patterns = [("--checkpoint-exclude", posixpath.normpath(pattern)) for pattern in task.checkpoint_exclude]
+    if task.checkpoint_pattern is not None:
+        patterns.append(("--checkpoint-pattern", task.checkpoint_pattern))
+    for option, pattern in patterns:
+        if pattern.startswith(("/", "./")) or pattern.endswith("/"):
+            raise ClientError(
+                f"{option} is {pattern!r}; write a name or a path relative to the directory of the saves, without a"
+                " leading ./ or a slash at either end, such as step-* or runs/cache"
+            )
+
+
 def _check_memory(text: str) -> str:
     with suppress(ValueError, ArithmeticError):  # The validation of the job explains a wrong unit.
         if parse_quantity(text) < MIN_MEMORY_BYTES:
@@ -156,6 +172,8 @@ def _check_variables(option: str, variables: Mapping[str, object]) -> dict[str, 
             raise ClientError(
                 f"{describe_variable(option, name)} has an invalid variable name; use letters, digits and _ in it"
             )
+        if name in RESERVED_ENV:
+            raise ClientError(f"{option} {name} sets a variable that is reserved for starting the ranks; remove it")
     return texts
 
 

@@ -14,12 +14,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 from ciuic_api import API_VERSION, KIND, PLURAL
+from ciuic_store.credential_files import find_token
 from ciuic_store.redaction import MIN_SECRET_CHARACTERS
 from deepseekjob.cluster.kube import JOBS, Cluster, Json
 from deepseekjob.errors import ApiRejectedError, ClientError, NotFoundError
 from deepseekjob.notices import report_hint, report_warning
 
-from .credentials import find_token
 from .task import Task
 
 _SECRET_NAME = re.compile(r".+-run-secret-[0-9a-f]{8}")

@@ -1,4 +1,4 @@
-"""`run --local` behaves like a command. The program needs no PyTorch."""
+"""`deepseekjob run` behaves like a command. The program needs no PyTorch."""
 
 import json
 import os
@@ -79,13 +79,13 @@ def test_run_survives_a_kill_and_continues_after_ctrl_c(project: Path) -> None:
 def test_killed_runner_costs_no_restart_and_an_edit_needs_consent(project: Path) -> None:
     with start_run(project, *TRAIN) as run:
         run.wait_until(lambda job: job.last_checkpoint)
-        assert "already running" in call(project, "run", "--local", "--name", "job", *TRAIN).stdout
+        assert "already running" in call(project, "run", "--name", "job", *TRAIN).stdout
     (project / "finish").touch()
-    refused = call(project, "run", "--local", "--name", "job", *TRAIN, "--edited")
+    refused = call(project, "run", "--name", "job", *TRAIN, "--edited")
     assert refused.returncode == 1 and "command changed" in refused.stdout
     assert run.job.state == State.SUSPENDED
 
-    continued = call(project, "run", "--local", "--resume", "job", *TRAIN, "--edited")
+    continued = call(project, "run", "--resume", "job", *TRAIN, "--edited")
     assert "starting from 3\n" in continued.stdout
     assert (run.job.state, run.job.restarts.total) == (State.COMPLETE, 0)
 
@@ -129,7 +129,7 @@ def test_unprotected_run_says_what_would_protect_it(project: Path) -> None:
 
 @pytest.mark.parametrize(("options", "starts"), [((), 1), (("--max-restarts", "1"), 2)])
 def test_early_failure_ends_the_command_with_its_code(tmp_path: Path, options: tuple[str, ...], starts: int) -> None:
-    result = call(tmp_path, "run", "--local", *options, "--", "sh", "-c", "echo no data | tee -a starts; exit 7")
+    result = call(tmp_path, "run", *options, "--", "sh", "-c", "echo no data | tee -a starts; exit 7")
     assert result.returncode == 7 and "no data" in result.stdout
     assert len((tmp_path / "starts").read_text().splitlines()) == starts
 
@@ -137,7 +137,7 @@ def test_early_failure_ends_the_command_with_its_code(tmp_path: Path, options: t
 def test_unusable_bucket_ends_the_command(tmp_path: Path) -> None:
     store = ("--store", "s3://bucket/runs", "--store-endpoint", "http://127.0.0.1:1")
     keys = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret"}
-    result = call(tmp_path, "run", "--local", *store, "--", "true", env=keys)
+    result = call(tmp_path, "run", *store, "--", "true", env=keys)
     assert result.returncode == 1 and "--store DIRECTORY" in result.stdout
 
 
@@ -156,7 +156,7 @@ def test_nohup_ignores_a_hangup_and_a_second_ctrl_c_passes_at_once(project: Path
 
 def test_closing_the_terminal_saves(project: Path) -> None:
     terminal, device = pty.openpty()
-    command = ["env", "--default-signal", "setsid", "--ctty", *PROGRAM, "run", "--local", *TRAIN]
+    command = ["env", "--default-signal", "setsid", "--ctty", *PROGRAM, "run", *TRAIN]
     environ = build_environ({"TERM": "xterm"})
     process = subprocess.Popen(command, cwd=project, env=environ, stdin=device, stdout=device, stderr=device)
     try:
@@ -187,13 +187,13 @@ def test_views_and_alerts_work_without_kubectl(project: Path) -> None:
         (project / "alerts.yaml").write_text(json.dumps({"alerts": {"receivers": [receiver]}}))
         with start_run(project, "--alerts", "alerts.yaml", *TRAIN) as run:
             kill_rank(project, run)
-            assert "still running" in call(project, "delete", "--local", "job").stdout
-            stopped = call(project, "stop", "--local", "job")
+            assert "still running" in call(project, "delete", "job").stdout
+            stopped = call(project, "stop", "job")
             assert (stopped.returncode, run.wait()) == (0, 143)
         server.shutdown()
     assert "SIGKILL" in alerts[0] and "deepseekjob" in alerts[0]
 
-    page = read_dashboard(project, "/api/jobs/local/job", "/api/jobs/local/job/history", "/static/list.js")
+    page = read_dashboard(project, "/api/jobs/local/job", "/api/jobs/local/job/history")
     assert Reason.RANK_KILLED in page and '"samples"' in page
     texts = [run.output, stopped.stdout, page, *alerts]
     for command, expected in {
@@ -204,7 +204,7 @@ def test_views_and_alerts_work_without_kubectl(project: Path) -> None:
         "download": "where its command has written them",
         "delete": "Deleted job job",
     }.items():
-        result = call(project, command, "--local", "job")
+        result = call(project, command, "job")
         assert result.returncode == 0 and expected in result.stdout, result.stdout
         texts.append(result.stdout)
     assert [text for text in texts if "kubectl" in text or "resume --local" in text] == []
@@ -212,7 +212,7 @@ def test_views_and_alerts_work_without_kubectl(project: Path) -> None:
 
 
 def read_dashboard(project: Path, *paths: str) -> str:
-    command = [*PROGRAM, "dashboard", "--local", "--no-browser"]
+    command = [*PROGRAM, "dashboard", "--no-browser"]
     with subprocess.Popen(command, cwd=project, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None

@@ -159,7 +159,7 @@ def test_modules_of_the_user_and_of_the_agent_stay_apart(project: Path) -> None:
         'ls "$CIUIC_SCRATCH_PATH/packages" > ours; "$@"',
         "sh",
     )
-    with start_run(project, *command, *LOOP, "out", program=(sys.executable, "-Pm", "ciuic_cli")) as run:
+    with start_run(project, *command, *LOOP, "out") as run:
         assert run.wait() == 0, run.output
     seen = json.loads((project / "out.json").read_text())
     assert seen["path"][1:3] == [seen["environ"]["CIUIC_SCRATCH_PATH"] + "/packages", str(project)]

@@ -51,7 +51,7 @@ def train_and_stop(project: Path, *options: str) -> str:
 
 def finish(project: Path, *options: str, code: int = 0) -> str:
     project.mkdir(exist_ok=True)
-    result = call(project, "run", "--local", "--name", "job", *options, *COMMAND, env={"FINISH": "1"})
+    result = call(project, "run", "--name", "job", *options, *COMMAND, env={"FINISH": "1"})
     assert result.returncode == code, result.stdout
     return " ".join(result.stdout.split())
 
@@ -72,10 +72,10 @@ def test_copied_and_moved_projects_continue_from_their_own_files(tmp_path: Path,
     assert (copy / "restored").read_text() == str(copy / save)
     assert bool(list(tmp_path.glob("store/local/job-*/manifests/*"))) == has_store
     for project in (copy, shutil.copytree(original, tmp_path / "backup")):
-        result = call(project, "delete", "--local", "job", "--purge", "--yes")
+        result = call(project, "delete", "job", "--purge", "--yes")
         assert result.returncode == 0 and not list(project.glob(".ciuic-out/*/0")), result.stdout
     if has_store:
-        assert call(copy, "delete", "--local", "job", "--purge", "--yes", *store).returncode == 1
+        assert call(copy, "delete", "job", "--purge", "--yes", *store).returncode == 1
     assert list_times(original, tmp_path / "store/local/job") == before
 
     moved = original.rename(tmp_path / "moved")

@@ -20,7 +20,7 @@ from tests.support.local_runs import PROGRAM, LocalRun, call, start_run
 from tests.support.terminals import start_session, wait_until
 
 LOOP = shlex.join([sys.executable, str(Path(workloads.__file__).with_name("guest_loop.py")), "out"])
-RUN = ("run", "--local", "--name", "job")
+RUN = ("run", "--name", "job")
 WITH_FLAG = """
 import os, pathlib, sys, time
 from ciuic import progress

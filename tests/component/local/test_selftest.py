@@ -1,4 +1,4 @@
-"""`selftest --local` with the real trainer."""
+"""`deepseekjob selftest` with the real trainer."""
 
 import socket
 from pathlib import Path
@@ -15,9 +15,18 @@ def test_selftest_passes_and_writes_an_anonymous_report(tmp_path: Path, accelera
     variables = {"HF_HUB_OFFLINE": "1"}
     if accelerator == "nvidia":
         variables |= simulated_gpus.build_variables(tmp_path / "gpus", count=1)
-    result = call(tmp_path, "selftest", "--local", env=variables, timeout_seconds=850)
+    result = call(tmp_path, "selftest", env=variables, timeout_seconds=850)
     assert result.returncode == 0, result.stdout
     report = (tmp_path / "deepseekjob-report.txt").read_text()
-    for expected in (f"1 ({accelerator})", "torch ", "RankKilled", "Hang", "tokens/s", "estimated"):
+    for expected in (
+        f"1 ({accelerator})",
+        "torch ",
+        "RankKilled",
+        "Hang",
+        "tokens/s",
+        "estimated",
+        "Exported",
+        "qlora         PASS",
+    ):
         assert expected in report
     assert f" {socket.gethostname()}." not in report and "/tmp" not in report

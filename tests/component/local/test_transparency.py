@@ -264,8 +264,6 @@ def test_wrapped_command_equals_the_bare_one(tmp_path: Path, name: str, place: s
     directory = tmp_path / "project"  # Both runs have the same path, which tracebacks show.
     bare = observe(program, directory, "", is_terminal=is_terminal)
     directory.rename(tmp_path / "bare")
-    wrapped = observe(
-        program, directory, f"{shlex.join(PROGRAM)} run --local {program.options} --", is_terminal=is_terminal
-    )
+    wrapped = observe(program, directory, f"{shlex.join(PROGRAM)} run {program.options} --", is_terminal=is_terminal)
     bare.environ.pop("_", None)
     assert vars(remove_allowed_differences(wrapped, is_terminal=is_terminal)) == vars(bare)

@@ -75,7 +75,6 @@ REFUSED: dict[str, tuple[Json, str]] = {
         "spec.nodes: Invalid value: -1: spec.nodes in body should be greater than or equal to 1",
     ),
     "auto would be the name of an interface": (job(network={"interface": "auto"}), "interface must be Auto"),
-    "nodes missing": (job(nodes=None), "spec.nodes: Required value"),
     "too many ranks": (job(ranksPerNode=65), "ranksPerNode in body should be less than or equal to 64"),
     "command and training": (
         job(command=["python", "train.py"]),

@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from ciuic_api.wire.messages import GpuFault
-from ciuic_cli.__main__ import app
+from tests.support.cli_apps import app
 from tests.support.processes.live_job import LiveJob
 from tools.processes.api_server import ApiServer
 from tools.processes.operator_process import OperatorProcess

@@ -10,7 +10,6 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from ciuic_api.spec.job_class import apply_class, pin_class, read_class
-from ciuic_cli.__main__ import app
 from ciuic_cli.dashboard.runs import Stores
 from ciuic_store.backends.base import StoreRejectedError
 from ciuic_store.backends.s3 import S3Store
@@ -18,6 +17,7 @@ from deepseekjob.cluster import kube, store_pod
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.store_pod_spec import build_pod
 from deepseekjob.errors import ClientError
+from tests.support.cli_apps import app
 from tests.support.kube_objects import job_body
 from tests.support.processes.live_job import LiveJob
 

@@ -14,11 +14,11 @@ from typer.testing import CliRunner
 
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Owner
-from ciuic_cli.__main__ import app
 from ciuic_store.backends.base import StoreRejectedError
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_archive import RunSummary
+from tests.support.cli_apps import app
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.runs import FIRST, save
 from tools.processes.kubelet import Pods

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from ciuic_cli.__main__ import app
 from deepseekjob.cluster.location import RunLocation
+from tests.support.cli_apps import app
 from tests.support.cluster.commands import bind_command
 from tests.support.processes.live_job import LiveJob
 from tools.processes.kubelet import Pods

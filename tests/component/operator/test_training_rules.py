@@ -115,7 +115,7 @@ LLAMA = {
             "training.microBatchSize Auto requires a fixed number of samples per step",
         ),
         ({"lora": {}}, "training.lora and training.freeze need a model to start from"),
-        ({"export": {"path": "/x", "format": "Adapter"}}, "training.export.format has no effect without training.lora"),
+        ({"export": {"path": "/x", "format": "Adapter"}}, "training.export.format Adapter needs training.lora"),
         (
             {"model": {"biasUpdateRate": 0.001}, "lora": {}, "export": {"path": "/x", "format": "Adapter"}},
             "training.export.format Adapter would lose the updated router biases",

@@ -133,9 +133,10 @@ def test_threads_fit_the_containers_limit(
     assert count_usable_cpus(tmp_path) == expected
 
 
-def test_expandable_segments_are_the_default_only_for_the_built_in_trainer(tmp_path: Path) -> None:
+def test_expandable_segments_are_the_default_only_for_several_ranks_of_the_trainer(tmp_path: Path) -> None:
     name = "PYTORCH_CUDA_ALLOC_CONF"
-    trainer = Launcher(agent_config(), {}, tmp_path, tmp_path)
+    assert name not in Launcher(agent_config(nodes=1, ranks_per_node=1), {}, tmp_path, tmp_path).build_environ()
+    trainer = Launcher(agent_config(ranks_per_node=2), {}, tmp_path, tmp_path)
     assert trainer.build_environ()[name] == "expandable_segments:True"
     assert (
         Launcher(agent_config(), {name: "backend:native"}, tmp_path, tmp_path).build_environ()[name] == "backend:native"

@@ -100,7 +100,8 @@ def test_old_driver_is_found_without_importing_torch(
     result = check_software(agent_config(accelerator="nvidia", command=(program, "train")), environ)
     assert (result.facts["torch"], result.facts["CUDA"]) == ("2.9.0", cuda)
     assert [finding.severity for finding in result.findings] == expected
-    assert all("CUDA 12.4; upgrade the driver to 580" in finding.full_message for finding in result.findings)
+    remedy = "CUDA 12.4; use an image built for CUDA 12, or upgrade the driver to 580"
+    assert all(remedy in finding.full_message for finding in result.findings)
 
 
 def test_nccl_version_falls_back_to_the_variable_of_nvidia_images(tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ def test_warnings_include_the_value_and_a_remedy() -> None:
     assert warnings == (
         "uses 62 GiB of 64 GiB of memory and will be killed at the limit; raise limits.memory in spec.resources",
         "was stalled waiting for memory for 30% of the last minute; raise limits.memory in spec.resources",
-        "has 11 GiB of 100 GiB left on its node's disk, and the kubelet evicts pods below 10%; free disk space",
+        "has 11 GiB of 100 GiB left on its node's disk, and by default pods are evicted below 10%; free disk space",
         "has 10.24 MiB of 1 GiB left in /dev/shm; raise memory.shm",
         "has 4 GiB of 100 GiB left in /out; free space or enlarge the volume",
     )
@@ -54,7 +54,7 @@ def test_low_inodes_raise_a_warning() -> None:
 
     assert full(40, 1000) == ("has 40 inodes left in /out; delete unused files",)
     assert full(100, 1000, is_node_disk=True) == (
-        "has 100 inodes left on its node's disk, and the kubelet evicts pods below 5% free inodes; delete unused files",
+        "has 100 inodes left on its node's disk, and by default pods are evicted below 5%; delete unused files",
     )
     assert full(60, 1000) == full(0, 0) == full(2 * 10**6, 10**9) == ()
 

@@ -5,15 +5,17 @@ import io
 import json
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
+from types import SimpleNamespace
 from typing import Any
+from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 import urllib3
 from typer.testing import CliRunner
 
-from ciuic_cli import __main__ as main
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.cluster.liveness import LEASE_PATH
+from tests.support.cli_apps import app
 from tests.support.fakes.sample_cluster import make_lease
 from tests.unit.cli.recordings import load_recording, update_status
 
@@ -21,33 +23,32 @@ from tests.unit.cli.recordings import load_recording, update_status
 class FakeApi:
     """A fake Kubernetes client that returns canned responses by method and path."""
 
-    class configuration:
-        host = "https://api:6443"
-
     def __init__(self, responses: dict[str, tuple[int, Any]]) -> None:
         self.responses = responses
         self.requests: list[tuple[str, str, Any]] = []
+        self.configuration = SimpleNamespace(host="https://api:6443", auth_settings=dict)
+        self.default_headers: dict[str, str] = {}
+        self.rest_client = SimpleNamespace(pool_manager=self)
 
-    def param_serialize(self, method: str, path: str, **parts: Any) -> tuple[Any, ...]:
-        return method, path, parts
+    def sanitize_for_serialization(self, body: Any) -> Any:
+        return body
 
-    def call_api(self, method: str, path: str, parts: Any, _request_timeout: Any) -> Any:
+    def request(self, method: str, url: str, body: str | None, headers: Any, **_: Any) -> urllib3.HTTPResponse:
+        target = urlsplit(url)
+        parts = {"query_params": parse_qsl(target.query), "header_params": headers, "body": body and json.loads(body)}
+        return self.respond(method, target.path, parts)
+
+    def respond(self, method: str, path: str, parts: Any) -> urllib3.HTTPResponse:
         self.requests.append((method, path, parts))
         status, body = self.responses.get(f"{method} {path}", (404, {"message": f"{path} not found"}))
         if status == 0:
             raise urllib3.exceptions.ProtocolError("Connection aborted.", ConnectionRefusedError("refused"))
-
-        class Response:
-            response = urllib3.HTTPResponse(
-                body=io.BytesIO(body if isinstance(body, bytes) else json.dumps(body).encode()),
-                status=status,
-                headers={"Warning": '299 - "take care"'}
-                if method == "PATCH"
-                else {"Date": format_datetime(SERVER_TIME)},
-                preload_content=False,
-            )
-
-        return Response
+        return urllib3.HTTPResponse(
+            body=io.BytesIO(body if isinstance(body, bytes) else json.dumps(body).encode()),
+            status=status,
+            headers={"Warning": '299 - "take care"'} if method == "PATCH" else {"Date": format_datetime(SERVER_TIME)},
+            preload_content=False,
+        )
 
 
 JOBS = "/apis/ciuic.io/v1alpha1"
@@ -74,4 +75,4 @@ def run(monkeypatch: pytest.MonkeyPatch, api: FakeApi, *arguments: str) -> Any:
     monkeypatch.setattr("deepseekjob.cluster.kube.connect", lambda *_: Cluster(api, "x"))
     monkeypatch.setattr("ciuic_cli.commands.status.POLL_SECONDS", 0.0)
     monkeypatch.setattr("deepseekjob.job.POLL_SECONDS", 0.0)
-    return CliRunner().invoke(main.app, arguments)
+    return CliRunner().invoke(app, arguments)

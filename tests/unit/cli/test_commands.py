@@ -95,18 +95,18 @@ def test_watch_exits_when_the_job_finishes(
     """A failed poll does not end the watch."""
     api = FakeApi(responses("running"))
     polls = 0
-    original = api.call_api
+    original = api.respond
 
-    def call(method: str, path: str, parts: Any, _request_timeout: Any) -> Any:
+    def call(method: str, path: str, parts: Any) -> Any:
         nonlocal polls
         if path == TINY:
             polls += 1
             api.responses |= responses("running", state=state) if polls == 3 else {}
             if polls == 2:
                 raise urllib3.exceptions.ProtocolError("refused")
-        return original(method, path, parts, _request_timeout)
+        return original(method, path, parts)
 
-    api.call_api = call  # type: ignore[method-assign]
+    api.respond = call  # type: ignore[method-assign]
     result = run(monkeypatch, api, "status", "tiny", "--watch")
     assert result.exit_code == code
     assert polls == 3
@@ -132,14 +132,14 @@ def test_watch_prints_each_failure_and_restore_once(monkeypatch: pytest.MonkeyPa
         responses("running", attempt=5, failureHistory=restored, state="Complete"),
     ]
     api = FakeApi({})
-    original = api.call_api
+    original = api.respond
 
-    def call(method: str, path: str, parts: Any, _request_timeout: Any) -> Any:
+    def call(method: str, path: str, parts: Any) -> Any:
         if path == TINY:
             api.responses |= polls.pop(0)
-        return original(method, path, parts, _request_timeout)
+        return original(method, path, parts)
 
-    api.call_api = call  # type: ignore[method-assign]
+    api.respond = call  # type: ignore[method-assign]
     monkeypatch.setattr(type(out), "is_terminal", is_terminal)
     result = run(monkeypatch, api, "status", "tiny", "--watch")
     assert result.exit_code == 0
@@ -539,7 +539,7 @@ def test_main_prints_an_error_and_exits_with_1(
     monkeypatch.setattr("deepseekjob.cluster.kube.connect", connect)
     monkeypatch.setattr("sys.argv", ["kubectl-deepseek", "status", "tiny"])
     with pytest.raises(SystemExit) as end:
-        main.main()
+        main.run_in_cluster()
     assert end.value.code == 1
 
 

@@ -10,10 +10,10 @@ import typer.main
 import yaml
 from typer.testing import CliRunner
 
-from ciuic_cli.__main__ import app
 from ciuic_cli.completion import complete
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.errors import ClientError
+from tests.support.cli_apps import app
 from tests.unit.cli.fake_api import JOBS, TINY, FakeApi, responses, run
 
 DEPLOYMENTS = "GET /apis/apps/v1/deployments"

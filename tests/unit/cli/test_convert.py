@@ -7,10 +7,10 @@ import pytest
 from typer.testing import CliRunner
 
 from ciuic_api.spec.loader import load_documents
-from ciuic_cli.__main__ import app
 from ciuic_cli.migration.job import convert_job
 from ciuic_cli.migration.source import Json
 from deepseekjob.errors import ClientError
+from tests.support.cli_apps import app
 
 GPUS = {"limits": {"nvidia.com/gpu": "8"}}
 

@@ -207,7 +207,7 @@ def test_dry_run_previews_only_data_on_this_machine(data: Data) -> None:
     job = yaml.safe_load((Path(__file__).parents[3] / "deploy/examples/tiny.yaml").read_text())
     modules = Mock()
     data.monkeypatch.setattr(preview, "subprocess", modules)
-    data.monkeypatch.setattr(preview, "importlib", modules)
+    data.monkeypatch.setattr(preview, "has_trainer", modules.util.find_spec)
 
     def run(path: str, options: str = "") -> Any:
         job["spec"]["training"]["data"] = {"path": path}

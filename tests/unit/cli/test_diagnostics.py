@@ -211,7 +211,7 @@ def test_summary_is_shown_without_a_usable_store(
     get_job(api)["spec"]["checkpoint"] = checkpoint
     request = record_evidence(api)
     result = run(monkeypatch, api, "diagnostics", "tiny", f"--save={tmp_path}")
-    assert "the operator's summary" in result.stdout and "ValueError: bad" in result.stdout
+    assert "the summary in the job's records" in result.stdout and "ValueError: bad" in result.stdout
     assert ("Secret keys does not exist" if checkpoint else "set checkpoint.path") in result.stderr
     assert "ValueError: bad" in (tmp_path / "summary.json").read_text()
     assert "ValueError: bad" in run(monkeypatch, api, "diagnostics", "tiny", "-o", "yaml").stdout
@@ -223,7 +223,7 @@ def test_ongoing_stall_takes_precedence(monkeypatch: pytest.MonkeyPatch, api: Fa
     record_evidence(api)
     get_job(api)["status"] |= {"reason": "NoProgress", "problem": {"reason": "NoProgress", "cause": "It stands."}}
     early = run(monkeypatch, api, "diagnostics", "tiny")
-    assert str(early.exception).startswith("the pods have not collected diagnostics for the stall yet")
+    assert str(early.exception).startswith("the diagnostics of the stall are not collected yet")
     store_file(tmp_path, 4, 1, rank(0, READING_THREADS))
     text = run(monkeypatch, api, "diagnostics", "tiny").stdout
     assert text.startswith("NoProgress, attempt 4: It stands.") and "reader.py:7 read" in text
@@ -233,8 +233,8 @@ def test_failure_without_diagnostics_shows_an_earlier_one(
     monkeypatch: pytest.MonkeyPatch, api: FakeApi, tmp_path: Path
 ) -> None:
     assert str(run(monkeypatch, api, "diagnostics", "tiny").exception) == (
-        "no diagnostics exist for the failure in attempt 3: either RankFailed produces none, or the pods have not"
-        " delivered them; `kubectl deepseek logs tiny -n x --rank all` shows the ranks' output"
+        "no diagnostics exist for the failure in attempt 3: either RankFailed produces none, or they have not been"
+        " delivered; `kubectl deepseek logs tiny -n x --rank all` shows the ranks' output"
     )
     record_evidence(api)
     store_file(tmp_path, 4, 1, rank(0, READING_THREADS))  # This stall ended before the pod was deleted.

@@ -7,11 +7,11 @@ from typer.testing import CliRunner
 
 from ciuic_api.status.job import State
 from ciuic_api.wire.preflight import Preflight, Variable
-from ciuic_cli.__main__ import app
 from ciuic_operator.planner import plan
 from deepseekjob.cluster import kube
 from deepseekjob.errors import ApiRejectedError, NotFoundError
 from tests.support.builders import PODS, job, quiesced_report, status, world
+from tests.support.cli_apps import app
 from tests.support.kube_objects import job_class
 
 

@@ -124,7 +124,8 @@ def test_running_job_gives_its_files_without_another_pod(tmp_path: Path, monkeyp
     marker = get_ready_marker(workspace)
     write_project(workspace, {"train.py": "input", str(marker.relative_to(workspace)): ""})
     os.utime(marker, ns=(0, (workspace / "train.py").stat().st_ctime_ns))
-    outputs = {"metrics.csv": "1,2", "gone": "x", "out/big.pt": "x" * 100, "out/\x1b": "", ".cache/x": ""}
+    outputs = {"metrics.csv": "1,2", "gone": "x", "out/big.pt": "x" * 100, "out/\x1b": ""}
+    outputs["cache/CACHEDIR.TAG"] = "Signature: 8a477f597d28d172789f06886806bc55"
     while (
         not (workspace / "gone").exists() or (workspace / "metrics.csv").stat().st_ctime_ns <= marker.stat().st_mtime_ns
     ):

@@ -158,8 +158,11 @@ def test_restart_is_described_only_if_there_was_something_to_resume(step: int) -
         assert ("No parent." in text, "No checkpoint." in text) == (bool(step), bool(step))
 
 
-@pytest.mark.parametrize(("is_compared", "text"), [(True, "(data compared)"), (False, "(data not compared)")])
-def test_history_and_local_run_say_whether_the_data_was_compared(is_compared: bool, text: str) -> None:
+@pytest.mark.parametrize(
+    ("is_compared", "text"),
+    [(True, "(weights, optimizer and next batch match)"), (False, "(weights and optimizer match)")],
+)
+def test_history_and_local_run_name_what_was_compared(is_compared: bool, text: str) -> None:
     job = copy.deepcopy(load_recording("running")["job"])
     job["spec"]["command"] = ["python", "own.py"]
     resume = {"attempt": 1, "outcome": "Verified", "isDataCompared": is_compared}

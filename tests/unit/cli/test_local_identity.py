@@ -1,49 +1,38 @@
-"""When `run --local` begins a run, continues it or refuses to."""
+"""When `deepseekjob run` begins a run, continues it or refuses to."""
 
 import errno
+import json
 import os
 import shlex
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from ciuic_api import API_VERSION, KIND
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Owner
 from ciuic_cli.local import run as run_module
-from ciuic_cli.local.continuation import CHECKSUM_FIELD, StoredRun, describe_inputs
+from ciuic_cli.local.continuation import CHECKSUM_FIELD, StoredRun, compute_checksum, describe_inputs
 from ciuic_cli.local.manifest import build_local_job
 from ciuic_cli.local.one_machine import require_one_machine
 from ciuic_cli.local.run import Run, open_run, remove_hidden_files
 from deepseekjob import ClientError, Task
 from deepseekjob.cluster.machine import ROOT_ENV, Machine, find_root
+from tests.unit.cli.local_projects import COMPLETE, SAVED, TRAINED, Json, project
+from tests.unit.cli.local_projects import open_and_close as start
 
-Json = dict[str, Any]
-TRAINED = {"state": "Suspended", "attempt": 1, "hasTrained": True}
-SAVED = TRAINED | {"lastCheckpoint": {"step": 5, "attempt": 1, "tier": "Directory", "at": "2030-01-01T00:00:00Z"}}
-COMPLETE = {"state": "Complete"}
+__all__ = ["project"]
 
 
 @pytest.fixture(autouse=True)
-def hints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def hints(project: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     collected: list[str] = []
-    (tmp_path / "project").mkdir()
-    monkeypatch.chdir(tmp_path / "project")
-    monkeypatch.setattr(os, "fsync", lambda _: None)
     monkeypatch.setattr(run_module, "report_hint", collected.append)
     monkeypatch.setattr(run_module, "_read_store", lambda job: None)
     return collected
-
-
-def start(line: str = "python train.py", leaves: Json | None = None, **options: Any) -> Run:
-    """Open a run, and close it with the status `leaves`."""
-    machine = Machine(find_root())
-    run = open_run(machine, build_local_job(Task(command=shlex.split(line), **options), machine.root))
-    os.close(run.lock_fd)
-    if leaves is not None:
-        run.directory.write("job", run.body | {"status": leaves})
-    return run
 
 
 def test_unnamed_command_is_a_new_run_that_its_generated_name_continues(hints: list[str]) -> None:
@@ -123,6 +112,59 @@ def test_data_of_a_job_file_is_compared_by_its_content(tmp_path: Path) -> None:
     assert inputs[0] == inputs[1] != inputs[2]
 
 
+def start_trainer(training: Json | None = None, **options: Any) -> Run:
+    training = {"model": {"pretrained": "a/b"}, "data": {"path": "data.jsonl"}, "steps": 100} | (training or {})
+    job = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "job"}, "spec": {"training": training}}
+    Path("job.yaml").write_text(json.dumps(job))
+    return start("", file="job.yaml", accelerator="cpu", **options)
+
+
+def test_trainer_continues_with_other_settings_but_never_with_another_model_or_data() -> None:
+    Path("data.jsonl").write_text("first")
+    uid = start_trainer(leaves=SAVED).job.uid
+    with pytest.raises(ClientError, match=r"training\.steps changed"):
+        start_trainer({"steps": 200})
+    assert start_trainer({"steps": 200}, resume="job").job.uid == uid
+    with pytest.raises(ClientError, match="fit only the model and data"):
+        start_trainer({"model": {"pretrained": "a/c"}}, resume="job")
+    Path("data.jsonl").write_text("other")
+    with pytest.raises(ClientError, match=r"data\.jsonl has changed"):
+        start_trainer(resume="job")
+
+
+def test_copy_of_a_trainer_run_leaves_an_outside_store_to_the_original(tmp_path: Path) -> None:
+    Path("data.jsonl").write_text("first")
+    start_trainer(leaves=SAVED, store=str(tmp_path / "store"))
+    os.chdir(shutil.copytree(".", "../copy"))
+    with pytest.raises(ClientError, match="belong to the original"):
+        start_trainer(store=str(tmp_path / "store"))
+
+
+def test_order_of_fields_is_no_change() -> None:
+    first = describe_inputs({"nodes": 1, "env": [{"name": "A", "value": "1"}]}, "/project")
+    second = describe_inputs({"env": [{"value": "1", "name": "A"}], "nodes": 1}, "/project")
+    assert compute_checksum({"inputs": first}) == compute_checksum({"inputs": second})
+
+
+@pytest.mark.parametrize("change", ["nothing", "directory", "move", "copy"])
+def test_records_of_the_saves_follow_a_run_to_its_new_place(
+    change: str, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ciuic_agent.saves.relocation.relocate_records", relocate := Mock())
+    uid = start(leaves=SAVED, name="job", store="s3://bucket", checkpoint_directory="out").job.uid
+    if change == "move":
+        project.rename(project.with_name("moved"))
+    if change == "copy":
+        os.chdir(shutil.copytree(".", "../copy"))
+    directory = "new" if change == "directory" else "out"
+    start(name="job", store="s3://bucket", checkpoint_directory=directory)
+    if change == "nothing":
+        relocate.assert_not_called()
+    else:
+        paths = (project / "out", Path.cwd() / directory, project, Path.cwd())
+        relocate.assert_called_once_with(uid, *map(str, paths), keeps_store=change != "copy")
+
+
 def test_new_machine_needs_the_same_words_and_protection(monkeypatch: pytest.MonkeyPatch) -> None:
     options: Json = {"name": "job", "store": "s3://bucket"}
     spec = {CHECKSUM_FIELD: start(**options).program_checksum, "checkpoint": {"resumeArgs": ["--planted"]}}
@@ -155,6 +197,14 @@ def test_copy_leaves_a_directory_outside_the_project_to_the_original(tmp_path: P
         start(name="job")
     remove_hidden_files(Machine(find_root()).get_run("job"))
     assert hidden.exists()
+
+
+def test_original_that_cannot_be_read_still_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    start(leaves=SAVED, name="job", checkpoint_directory="../out")
+    os.chdir(shutil.copytree(".", "../copy"))
+    monkeypatch.setattr(Path, "samefile", Mock(side_effect=PermissionError))
+    with pytest.raises(ClientError, match="belong to the original"):
+        start(name="job")
 
 
 def test_new_run_in_a_copy_does_not_take_the_stored_run_of_the_original() -> None:
@@ -210,7 +260,7 @@ def test_unwritable_project_names_the_variable(method: str, monkeypatch: pytest.
 def test_part_of_a_larger_training_is_refused(line: str, environ: Json, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
-    with pytest.raises(ClientError, match="Kubernetes"):
+    with pytest.raises(ClientError, match="in a cluster"):
         start(line)
 
 

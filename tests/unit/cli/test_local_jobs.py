@@ -1,6 +1,7 @@
-"""What `run --local` makes of a job file."""
+"""What `deepseekjob run` makes of a job file."""
 
 import json
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,8 @@ from ciuic_api.reasons import Reason, suggest_command
 from ciuic_cli.local import manifest
 from ciuic_cli.local.alerts import read_senders
 from deepseekjob import ClientError, Task
+from deepseekjob.manifests import rules
+from deepseekjob.manifests.validation import parse_spec
 
 Json = dict[str, Any]
 SCRIPT = {"command": ["python", "train.py"]}
@@ -38,7 +41,7 @@ def build(spec: Json, **options: Any) -> manifest.LocalJob:
 @pytest.mark.parametrize(
     ("spec", "remedy"),
     [
-        ({"nodes": 2}, "Kubernetes"),
+        ({"nodes": 2}, "in a cluster"),
         ({"ranksPerNode": 8}, "--gpus 1"),
         (SECRET, "--secret KEY"),
         ({"podTemplate": {"spec": {"containers": [MOUNT], "volumes": [{"name": "data"}]}}}, "paths on this machine"),
@@ -52,9 +55,37 @@ def test_job_that_cannot_run_here_is_refused_with_a_remedy(spec: Json, remedy: s
         build(SCRIPT | spec)
 
 
+def test_only_a_job_file_needs_the_cel_library(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "cel_expr_python", None)
+    manifest.build_local_job(Task(command=["python", "train.py"]), Path("runs").absolute())
+    with pytest.raises(ClientError, match="pip install cel-expr-python"):
+        build(SCRIPT)
+    with pytest.raises(ClientError, match=r"pip install 'deepseekjob\[trainer\]'"):
+        build({"training": {"steps": 1}})
+
+
+@pytest.mark.parametrize("text", ["", "/", "//", "/a", "./a", "a/", "a", "a/*", "RANK", "s3://A", "https://a"])
+def test_options_that_are_accepted_break_no_rule_of_the_api(text: str) -> None:
+    choices: list[Json] = [
+        {"checkpoint_directory": text},
+        {"checkpoint_directory": "out", "checkpoint_pattern": text},
+        {"checkpoint_pattern": text},
+        {"checkpoint_exclude": [text]},
+        {"env": {text: "1"}},
+        {"store": f"s3://{text}"},
+        {"store": "s3://bucket", "store_endpoint": text},
+    ]
+    for options in choices:
+        try:
+            job = manifest.build_local_job(Task(command=["python", "train.py"], **options), Path("runs").absolute())
+        except ClientError:
+            continue
+        assert rules.find_rule_errors(parse_spec(job.body)) == [], options
+
+
 def test_pod_fields_are_listed_once(hints: list[str]) -> None:
     build(SCRIPT | {"image": "mine", "resources": {"limits": {"memory": "1Gi"}}})
-    assert hints == ["Not applied, because they only concern pods: image, resources."]
+    assert hints == ["Not applied, because they only concern a cluster: image, resources."]
 
 
 def test_secret_reaches_the_ranks_but_not_the_state() -> None:
@@ -87,7 +118,7 @@ def test_saves_of_a_command_are_not_copied_to_the_same_disk(hints: list[str]) ->
 
 def test_receiver_with_only_a_secret_name_is_refused() -> None:
     Path("values.yaml").write_text("alerts: {receivers: [{name: me, type: wecom, secretName: mine}]}")
-    with pytest.raises(ClientError, match="add `url`"):
+    with pytest.raises(ClientError, match="Add `url`"):
         read_senders(Path("values.yaml"))
 
 

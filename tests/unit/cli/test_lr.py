@@ -13,10 +13,10 @@ from typer.testing import CliRunner
 
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
-from ciuic_cli import __main__ as main
 from ciuic_cli.views.lr_chart import build_chart, render_terminal
 from deepseekjob.errors import ClientError
 from tests.support import ROOT
+from tests.support.cli_apps import app
 
 EXAMPLE = ROOT / "deploy/examples/pretrain.yaml"
 
@@ -77,13 +77,13 @@ def test_terminal_plot_follows_the_schedule() -> None:
 
 
 def test_plotting_library_is_not_imported_at_startup() -> None:
-    code = "import sys, ciuic_cli.__main__; assert 'plotext' not in sys.modules"
+    code = "import sys, tests.support.cli_apps; assert 'plotext' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_lr_needs_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("deepseekjob.cluster.kube.connect")
-    result = CliRunner().invoke(main.app, ["lr", str(EXAMPLE)])
+    result = CliRunner().invoke(app, ["lr", str(EXAMPLE)])
     assert result.exit_code == 0, result.output
     rates = dict(re.findall(r"^ +([a-z -]+?)  step [\d,]+ +(\S+)$", result.output, re.M))
     assert rates == {
@@ -120,5 +120,5 @@ def test_reads_stdin_and_tolerates_a_limited_encoding() -> None:
 def test_invalid_input_is_explained(
     tmp_path: Path, trainings: list[dict[str, Any] | None], arguments: list[str], message: str
 ) -> None:
-    result = CliRunner().invoke(main.app, ["lr", job_file(tmp_path, *trainings), *arguments])
+    result = CliRunner().invoke(app, ["lr", job_file(tmp_path, *trainings), *arguments])
     assert isinstance(result.exception, ClientError) and re.search(message, str(result.exception)), result.exception

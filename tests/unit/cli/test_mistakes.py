@@ -11,10 +11,10 @@ import pytest
 from typer.testing import CliRunner
 
 from ciuic_api.names import ANNOTATION_OWNER
-from ciuic_cli.__main__ import app
 from deepseekjob import Client, Task
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.errors import ClientError
+from tests.support.cli_apps import app
 from tests.support.projects import write_files
 from tests.unit.cli.fake_api import TINY, run
 from tests.unit.cli.projects import Project, project

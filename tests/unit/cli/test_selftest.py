@@ -9,11 +9,11 @@ from typer.testing import CliRunner
 
 from ciuic_api.names import LABEL_SLOT
 from ciuic_api.spec.job_class import JobClass
-from ciuic_cli.__main__ import app
 from ciuic_cli.selftest.job import Json, build_job
 from deepseekjob.cluster import kube
 from deepseekjob.errors import ClientError
 from deepseekjob.manifests.validation import validate_job
+from tests.support.cli_apps import app
 from tests.support.fakes.sample_cluster import make_lease
 
 

@@ -49,7 +49,7 @@ def test_completed_job_shows_its_recovery() -> None:
     assert "120 of 120" in text and "100 %" in text and "remaining" not in text
     assert "attempt      2, checkpoint 55 restored" in text
     assert "restarts     1 (1 counted, 0 not counted)" in text
-    assert "checkpoints  120 (store), " in text
+    assert "checkpoints  step 120 (store), " in text
     assert "failure      RankKilled, 30 s ago, recovered in 11 s" in text
     assert "Rank 1 was killed by SIGKILL" in text and "location     rank 1, pod tiny-1-1, node node1" in text
     assert "next" not in text, "nothing is left to do for a complete job"

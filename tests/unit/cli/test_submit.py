@@ -95,7 +95,7 @@ def test_secrets_are_separated_from_jobs() -> None:
     ("content", "message"),
     [
         ("a: 1\nb: [", "f line 2 is not valid YAML"),
-        ("- 1", "f contains a document that is not a Kubernetes object"),
+        ("- 1", "f is not a job file"),
         (to_yaml(SECRET), "f contains no DeepSeekJob; `kubectl apply -f f` applies other kinds"),
         (to_yaml(JOB, {**SECRET, "kind": "Pod"}), "apply the Pod with kubectl"),
         (to_yaml({**JOB, "apiVersion": "ciuic.io/v1"}), "apiVersion is 'ciuic.io/v1'; write ciuic.io/v1alpha1"),
@@ -111,12 +111,11 @@ def test_secrets_are_separated_from_jobs() -> None:
         (to_yaml(make_job(training={"steps": 9, "model": "org/a"})), "write {pretrained: org/a}"),
         (to_yaml(make_job(training={"steps": 9, "model": {"preset": "R1"}})), "set training.model.pretrained"),
         (to_yaml(make_job(training={"steps": 9, "deepspeed": "ds.json"})), "the content of the JSON file"),
-        (to_yaml(make_job(training={"steps": "x", "lora": {"r": 8}})), "did you mean rank?"),
+        (to_yaml(make_job(training={"steps": "x", "lora": {"r": 8}})), "set training.lora.rank"),
         (to_yaml(make_job(memory="16Gi")), "set the memory of the pods in spec.resources.limits.memory"),
         (to_yaml(make_job(env={"TOKEN": "x"})), "f: spec.env must be a list; write [{name: NAME, value: VALUE}]"),
         (to_yaml(make_job(checkpoint="s3://ckpt/x")), "an object; write {path: s3://ckpt/x}"),
         (to_yaml(make_job(nodes="many")), "f: spec.nodes is 'many': input should be a valid integer"),
-        (to_yaml(make_job(nodes=None)), "f: spec.nodes is missing; see docs/reference/api.md"),
         (
             to_yaml(make_job(command="python x.py")),
             "f: spec.command is 'python x.py': it must be a list; write [python, x.py]",
@@ -133,7 +132,10 @@ def test_secrets_are_separated_from_jobs() -> None:
         ),
         ("a: 1\nspec: {{ name }}", "f line 2 is not valid YAML: found unhashable key"),
         ("a: 1\nspec: {}\nspec: {}", "f line 3 is not valid YAML: spec is a duplicate key; merge the two entries"),
-        (to_yaml(make_job(cache=True)), "f: spec.cache is True: it must be an object; see docs/reference/api.md"),
+        (
+            to_yaml(make_job(cache=True)),
+            "f: spec.cache is True: it must be an object; write {} for the defaults, or use medium",
+        ),
         (to_yaml(make_job(command=["python", "x.py", 5])), 'f: spec.command[2] is 5: it must be a string; write "5"'),
         (to_yaml(make_job(accelerator="tpu")), "spec.accelerator is 'tpu': input should be 'nvidia', 'ascend'"),
         (to_yaml(make_job(training={})), "f: training needs exactly one of steps and epochs"),
@@ -169,7 +171,7 @@ def test_all_errors_are_reported_together() -> None:
     with pytest.raises(ClientError) as rejection:
         parse_submission(to_yaml(make_job(training={"stepz": 10, "profile": {}})), "f")
     assert [line.partition("f: spec.training.")[2] for line in str(rejection.value).splitlines()] == [
-        "profile.fromStep is missing; see docs/reference/api.md",
+        "profile.fromStep is missing; add it",
         "stepz is an unknown field; did you mean steps?",
     ]
 
@@ -186,7 +188,7 @@ def test_all_errors_are_reported_together() -> None:
             {"training": {"steps": 1, "model": {"bias_update_rate": 8}}},
             "spec.training.model.bias_update_rate is an unknown field; did you mean biasUpdateRate?",
         ),
-        ({"runPolicy": {"zzz": 1}}, "spec.runPolicy.zzz is an unknown field"),
+        ({"cache": {"zzz": 1}}, "spec.cache.zzz is an unknown field; remove it, or use one of medium, path, size"),
         ({"gpus": 8}, "spec.gpus is an unknown field; set the number of GPUs of each pod in spec.ranksPerNode"),
         ({"replicas": 2}, "spec.replicas is an unknown field; set the number of pods in spec.nodes"),
         ({"suspend": True}, "spec.suspend is an unknown field; did you mean spec.runPolicy.suspend?"),

@@ -66,7 +66,7 @@ function loadComparedRun(path) {
 }
 
 async function load({ section, view, namespace, name, argument }) {
-  state.defaultNamespace ??= (await request("session")).namespace;
+  if (!state.defaultNamespace) ({ namespace: state.defaultNamespace, is_local: state.isLocal } = await request("session"));
   if (view === "compare") return { runs: await Promise.all(listComparedRuns().map(loadComparedRun)) };
   if (view === "list") {
     const selected = namespace || state.defaultNamespace;
@@ -139,7 +139,7 @@ function renderOperatorBanner() {
 function renderHeader() {
   const { section, view, namespace, name, argument } = state.route;
   const crumbs = name && [
-    h("a", { href: `#/${section}/${namespace}` }, namespace),
+    h("a", { href: `#/${section}/${namespace}` }, state.isLocal ? t("jobs") : namespace),
     h("a", { href: pageLink() }, state.data?.run?.name ?? name),
     view === "failures" && h("span", t("attempt", { attempt: argument })),
   ];
@@ -155,7 +155,7 @@ function renderHeader() {
 
 function renderError({ kind = "server", message }) {
   const needsLaunch = kind === "token" || kind === "server";
-  const details = needsLaunch ? command("kubectl deepseek dashboard") : h("p.message", message);
+  const details = needsLaunch ? command(`${state.isLocal ? "deepseekjob" : "kubectl deepseek"} dashboard`) : h("p.message", message);
   return h("div.card", { role: "alert" }, empty(t(`error.${kind}`), t(`error.${kind}.help`), details));
 }
 

@@ -1,7 +1,7 @@
 // Translates texts and formats numbers. A missing value is shown as a dash.
 
 import { state } from "./state.js";
-import { TEXTS } from "./texts.js";
+import { LOCAL_TEXTS, TEXTS } from "./texts.js";
 
 export const MISSING = "–";
 const locale = () => (state.language === "zh" ? "zh-CN" : "en-US");
@@ -9,7 +9,8 @@ const optional = (format) => (value) => (value == null ? MISSING : format(value)
 
 /** Return a text in the current language. A value that a newer operator introduced is shown untranslated. */
 export function t(key, values = {}) {
-  const text = TEXTS[key]?.[state.language === "zh" ? 1 : 0] ?? key.split(".").pop();
+  const texts = (state.isLocal && LOCAL_TEXTS[key]) || TEXTS[key];
+  const text = texts?.[state.language === "zh" ? 1 : 0] ?? key.split(".").pop();
   return text
     .replace(/\{(\w+)\}/g, (_, name) => values[name])
     .replace(/\(s\)/g, () => (String(values.count) === "1" ? "" : "s"));

@@ -84,7 +84,7 @@ function renderTable(keys, entries, renderEntry) {
 function renderJobs(jobs, namespace) {
   if (!jobs.length) {
     const title = namespace === "*" ? t("list.emptyAll") : t("list.empty", { namespace });
-    return empty(title, t("list.emptyHelp"), command("kubectl deepseek run -- python train.py"));
+    return empty(title, t("list.emptyHelp"), command(`${state.isLocal ? "deepseekjob" : "kubectl deepseek"} run -- python train.py`));
   }
   const shown = jobs.filter((job) => matchesFilter(job.run)).sort((a, b) => priority(a) - priority(b) || a.name.localeCompare(b.name));
   const keys = ["job", "state", "progress", "loss", "ettr", "restarts", "ageAndOwner", "details"];
@@ -122,7 +122,7 @@ export function renderList(data, placeholder) {
     h("div.heading",
       h("h1", t("jobs")),
       h("div.tools.grow", counts.map(([group, count]) => count > 0 && pill(tones[group], t(`list.${group}`, { count })))),
-      h("label", t("namespace"), h("input", { id: "namespace", value: namespace === "*" ? "" : namespace, placeholder: t("allNamespaces"), onchange: (event) => open(event.target.value) })),
+      !state.isLocal && h("label", t("namespace"), h("input", { id: "namespace", value: namespace === "*" ? "" : namespace, placeholder: t("allNamespaces"), onchange: (event) => open(event.target.value) })),
       h("button", { id: "compare", disabled: !state.compared.length, title: t("compare.help"), onclick: compare }, t("compare"), state.compared.length > 0 && ` (${state.compared.length})`),
       filterInput(),
     ),

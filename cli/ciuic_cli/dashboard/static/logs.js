@@ -50,5 +50,5 @@ export function renderLogs({ run, log }) {
     h("label", h("input", { type: "checkbox", checked: state.showAgentLines, onchange: ({ target }) => update({ showAgentLines: target.checked }) }), t("logs.agent")),
     filterInput(),
   ];
-  return card(log?.pod ? `${log.pod} · ${log.node}` : t("tab.logs"), tools, renderLines(log, rank), renderPager(log, rank));
+  return card(log?.pod && !state.isLocal ? `${log.pod} · ${log.node}` : t("tab.logs"), tools, renderLines(log, rank), renderPager(log, rank));
 }

@@ -49,7 +49,7 @@ function renderDetails(job, cell) {
     [t("metric.slowdown"), cell.slowdown && t("rank.compute", { time: integer(1000 * cell.compute_seconds), ratio: cell.slowdown.toFixed(2) })],
     ["GPU", cell.gpu_busy_percent != null && [`${cell.gpu_busy_percent}%`, gibibytes(cell.gpu_used_bytes), `${integer(cell.gpu_temperature_celsius)} °C`].join(" · ")],
     [t("rank.throttle"), cell.gpu_throttle && t(`throttle.${cell.gpu_throttle}`)],
-    ["Pod", [cell.pod.name, cell.pod.node].filter(Boolean).join(" · ")],
+    ["Pod", !state.isLocal && [cell.pod.name, cell.pod.node].filter(Boolean).join(" · ")],
   ];
   return h("div.rank-details", { id: "rank-details" },
     h("div.row", h("strong", `Rank ${cell.rank}`), h("span.muted.grow", describeHealth(cell)), h("a", { href: jobLink(job, "logs", cell.rank) }, t("tab.logs"))),

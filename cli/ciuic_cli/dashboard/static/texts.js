@@ -115,8 +115,8 @@ export const TEXTS = {
   inStage: ["stage {stage}, step {step}", "第 {stage} 阶段第 {step} 步"],
   approximateStep: ["Inferred from the restored checkpoint and counted optimizer steps", "根据已恢复的检查点和优化器步数估算"],
   "resume.Pending": ["resume not verified yet", "续训尚未验证"],
-  "resume.Verified": ["resume verified (data not compared)", "续训已验证（未比对数据）"],
-  verifiedWithData: ["resume verified (data compared)", "续训已验证（已比对数据）"],
+  "resume.Verified": ["resumed: weights and optimizer match", "已续训：权重和优化器一致"],
+  verifiedWithData: ["resumed: weights, optimizer and next batch match", "已续训：权重、优化器和下一批数据一致"],
   "resume.Loaded": ["checkpoint loaded", "检查点已加载"],
   "resume.Mismatch": ["resumed with a wrong state", "续训状态不一致"],
   "resume.Unverified": ["resume unverified", "续训无法验证"],
@@ -298,4 +298,25 @@ export const TEXTS = {
   "next.fix": ["{reason}:", "{reason}："],
   "next.avoid": ["{count} failures occurred on node {node}. To move the job off it:", "节点 {node} 已发生 {count} 次故障。如需迁出该节点："],
   "next.inspect": ["For more details:", "查看更多信息："],
+};
+
+/** These replace the texts above for the runs of this machine. */
+export const LOCAL_TEXTS = {
+  "store.slow": ["The store is being read.", "正在读取存储。"],
+  "list.empty": ["No runs in this directory", "此目录中没有运行记录"],
+  "list.emptyHelp": ["Start a run from your project directory:", "请在项目目录中启动："],
+  "archive.empty": ["No deleted run was found in {uri}", "在 {uri} 中未找到已删除的运行记录"],
+  shape: ["{ranks} on this machine", "本机，{ranks}"],
+  slot: ["This machine", "本机"],
+  "lost.replacement": ["Stopping ranks", "终止进程"],
+  "logs.noPod": ["This rank has no log yet", "该 rank 暂无日志"],
+  "logs.noPodHelp": ["The run has not started.", "运行尚未开始。"],
+  "preflight.pendingHelp": ["The checks run before the ranks start.", "预检在各 rank 启动前运行。"],
+  "preflight.variables": ["Variables", "环境变量"],
+  "column.pods": ["Machines", "机器数"],
+  "tier.Automatic": ["automatic save", "自动保存"],
+  "evidence.collecting": ["They are being collected. This takes a few seconds.", "正在收集，需要几秒钟。"],
+  "evidence.emptyHelp": ["They are kept for the 8 newest failures.", "仅保留最近 8 次故障的信息。"],
+  "stage.pods": ["Prepare", "准备"],
+  "next.recovering": ["The run is being restarted.", "正在重启。"],
 };

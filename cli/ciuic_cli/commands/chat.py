@@ -1,0 +1,83 @@
+"""The `chat` subcommand. It finds the exported model, and then becomes the trainer's program that answers."""
+
+import os
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from ciuic_api.training.spec import EXPORT_DIRECTORY
+from deepseekjob.cluster.location import RunLocation
+from deepseekjob.cluster.machine import Machine, find_root, require_trainer
+from deepseekjob.errors import ClientError, NotFoundError
+from deepseekjob.manifests.validation import parse_spec
+
+CONFIG_FILES = ("adapter_config.json", "config.json")
+"""An export writes one of these last."""
+
+
+def start_chat(
+    name: Annotated[str, typer.Argument(metavar="NAME")],
+    system: Annotated[str | None, typer.Option(help="System prompt (default: that of the chat template).")] = None,
+    temperature: Annotated[
+        float | None, typer.Option(min=0, help="Randomness; 0 gives the most likely answer (default: the model's).")
+    ] = None,
+    max_tokens: Annotated[int, typer.Option(min=1, help="Most tokens in an answer, with its reasoning.")] = 2048,
+    trust_remote_code: Annotated[
+        bool, typer.Option("--trust-remote-code", help="Allow the Python files that come with the model to run.")
+    ] = False,
+    local: Annotated[bool, typer.Option("--local")] = True,
+) -> None:
+    """Talk to a fine-tuned model, with the chat template and the quantization of its training.
+
+    Each piped line is a separate question, and standard output then has only the answers.
+    """
+    require_trainer()
+    machine = Machine(find_root())
+    directory = Path(name).expanduser()
+    if not _has_model(directory):
+        directory = find_export(machine, name)
+    arguments = [str(directory.absolute()), f"--max-tokens={max_tokens}"]
+    for option, value in (("--system", system), ("--temperature", temperature)):
+        if value is not None:
+            arguments.append(f"{option}={value}")
+    if trust_remote_code:
+        arguments.append("--trust-remote-code")
+    command = [sys.executable, "-Pm", "ciuic_trainer.commands.chat", *arguments]
+    os.execve(sys.executable, command, machine.add_trainer_variables(os.environ))
+
+
+def _has_model(directory: Path) -> bool:
+    return any((directory / name).is_file() for name in CONFIG_FILES)
+
+
+def find_export(machine: Machine, name: str) -> Path:
+    """Return the directory with the export of a run. Raises ClientError."""
+    try:
+        job = machine.get_job(name)
+    except NotFoundError:
+        if "/" in name or Path(name).exists():
+            raise ClientError(
+                f"{name} is not a directory with {' or '.join(CONFIG_FILES)}; name the directory of an export, or a run"
+                " from `deepseekjob list`"
+            ) from None
+        raise
+    training = parse_spec(job).training
+    location = RunLocation.from_job(job)
+    if training is None or location is None:
+        raise ClientError(f"run {name} has its own command; name the directory in which it has saved its model")
+    export = training.get_export()
+    path = export.path if export is not None and export.path else f"{location.uri}/{EXPORT_DIRECTORY}"
+    if export is not None and "://" in path:
+        raise ClientError(
+            f"the export of run {name} is in {path}; copy it with `deepseekjob download {name} DIRECTORY`, and name"
+            " that directory"
+        )
+    if not _has_model(Path(path)):
+        option = " --adapter" if training.lora else ""
+        raise ClientError(
+            f"run {name} has no export yet. To try its newest checkpoint, run `deepseekjob checkpoints export {name}"
+            f" DIRECTORY{option}`, and name that directory"
+        )
+    return Path(path)

@@ -1,0 +1,84 @@
+"""`finetune` and `chat` with the real trainer and a small random model."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.support import simulated_gpus
+from tests.support.cli_apps import KUBERNETES_WORDS
+from tests.support.local_runs import PROGRAM, build_environ, call, start_command
+
+ARGUMENTS = ("finetune", "model", "data.jsonl", "--lr", "0.005", "--epochs", "5", "--sequence-length", "128")
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    subprocess.run([sys.executable, "-m", "ciuic_trainer.commands.sample_model", tmp_path, "6"], check=True)
+    return tmp_path
+
+
+def find_name(project: Path, *arguments: str) -> str:
+    output = call(project, *arguments, "--dry-run", "-o", "json").stdout
+    return str(json.JSONDecoder().raw_decode(output)[0]["metadata"]["name"])
+
+
+def test_qlora_run_survives_a_kill_and_ctrl_c_and_then_answers(project: Path) -> None:
+    arguments = (*ARGUMENTS, "--qlora")
+    name = find_name(project, *arguments)
+    with start_command(project, name, *arguments) as run:
+        job = run.wait_until(lambda job: job.last_checkpoint is not None)
+        (record,) = [line for line in run.machine.get_run(name).log.read_text().splitlines() if "attempt 1: 4," in line]
+        assert "1 cpu rank" in record
+        max(run.list_processes(), key=psutil.Process.create_time).kill()
+        run.wait_until(lambda later: later.attempt > job.attempt and later.ranks_started and later.step > job.step)
+        run.process.send_signal(signal.SIGINT)
+        assert run.wait() == -signal.SIGINT
+    assert "on the CPU" in run.output and re.search(r"Step \d+ is saved", run.output), run.output
+    assert "has no export yet" in call(project, "chat", name).stdout
+
+    result = call(project, *arguments)
+    assert result.returncode == 0 and f"Continuing run {name}" in result.stdout, result.stdout
+    assert f"deepseekjob chat {name}" in result.stdout and "deprecat" not in (run.output + result.stdout).lower()
+    assert "already complete" in call(project, *arguments).stdout
+    views = [call(project, *view).stdout for view in (["list"], ["status", name], ["status", name, "--history"])]
+    assert KUBERNETES_WORDS.findall("".join([run.output, result.stdout, *views]).replace(str(project), "")) == []
+
+    questions = "Count, 3.\n\nCount, 4.\n"
+    chat = subprocess.run(
+        [*PROGRAM, "chat", name], input=questions, cwd=project, env=build_environ(), capture_output=True, text=True
+    )
+    assert chat.stdout == "012345\n012345\n" and "4-bit weights" in chat.stderr, chat.stderr
+
+
+@pytest.mark.suite("components")
+def test_small_disk_fails_the_preview_and_the_run_before_the_first_step(project: Path) -> None:
+    (project / "small").mkdir()
+    script = 'mount -t tmpfs -o size=1m tmpfs small && exec "$@"'
+    for options in (["--dry-run"], []):
+        command = ["unshare", "-rm", "sh", "-c", script, "sh", *PROGRAM, *ARGUMENTS, "--store", "small", *options]
+        result = subprocess.run(command, cwd=project, env=build_environ(), capture_output=True, text=True)
+        output = result.stdout + result.stderr
+        assert result.returncode == os.EX_CONFIG and "on a larger disk with --store DIRECTORY" in output, output
+        assert "step 1/" not in output and "Would run" not in output
+
+
+@pytest.mark.suite("frameworks")
+def test_qlora_trains_in_fp16_on_a_t4(project: Path) -> None:
+    variables = simulated_gpus.build_variables(project / "gpus", count=1, capability=75)
+    result = call(project, *ARGUMENTS, "--epochs=2", "--qlora", env=variables, timeout_seconds=600)
+    assert result.returncode == 0 and "on 1 GPU" in result.stdout and "Using fp16" in result.stdout, result.stdout
+    losses = [float(loss) for loss in re.findall(r"\| held-out loss (\S+)", result.stdout)]
+    assert losses[-1] < losses[0] - 1
+
+
+@pytest.mark.suite("frameworks")
+def test_gpu_that_pytorch_has_no_code_for_is_refused(project: Path) -> None:
+    result = call(project, *ARGUMENTS, env=simulated_gpus.build_variables(project / "gpus", count=1, capability=70))
+    assert result.returncode and "(compute capability 7.0); install an older one with `pip install" in result.stdout
