@@ -33,7 +33,7 @@ bench: $(if $(NAME),setup,.venv) ## run the benchmark NAME=name and update its p
 gen: .venv ## regenerate the CRD, the reference docs and install.yaml
 	@$(IN_VENV) python -m tools.gen
 
-lock: ## regenerate the lock files in requirements/ from pyproject.toml; ARGS=--upgrade selects the newest versions
+lock: ## regenerate the lock files in requirements/; ARGS=--upgrade selects the newest versions
 	@python3 -m tools.lock_files $(ARGS)
 
 docs: .venv ## build the documentation site into site/ and check its links

@@ -1,6 +1,6 @@
 # Build the site with `make docs`, or preview it with `mkdocs serve`.
 site_name: DeepSeekJob
-site_description: A Kubernetes operator that runs distributed training and keeps it alive.
+site_description: Fine-tune a model or run your own training, on one machine or Kubernetes, and resume it after a failure.
 hooks: [tools/docs_site.py]
 
 theme:
@@ -36,38 +36,37 @@ validation:
 nav:
   - Home: index.md
   - Tutorial: quick-start.md
-  - Guides:
-      - Run a directory: guides/run.md
-      - Bring an image and data: guides/images-and-data.md
-      - Start jobs from Python: guides/python.md
-      - Protect your own script: guides/own-script.md
-      - Megatron: guides/megatron.md
-      - Ray and verl: guides/ray.md
+  - Fine-tune and chat:
       - Fine-tune a model: guides/fine-tune.md
       - Recipes for DeepSeek models: guides/recipes.md
-      - LoRA: guides/lora.md
       - Use the tricks from the articles: guides/articles.md
-      - Find out why a job failed or is slow: guides/diagnose.md
-      - Manage jobs and get results: guides/manage-jobs.md
-      - Install: guides/install.md
-      - Upgrade: guides/upgrade.md
-      - Train on one machine: guides/one-machine.md
-      - First day on GPUs: guides/first-day-on-gpus.md
-  - Topics:
-      - Your own script:
-          - scripts/launchers.md
-          - scripts/checkpoints.md
-          - scripts/saves.md
-          - scripts/heartbeats.md
-          - scripts/startup-hook.md
-          - scripts/adapters.md
-          - scripts/compatibility.md
       - The built-in trainer:
           - trainer/training.md
           - trainer/data.md
           - trainer/supported-models.md
           - trainer/deepspeed.md
           - trainer/elastic.md
+  - Protect your own command:
+      - Train on one machine: guides/one-machine.md
+      - Find out why a job failed or is slow: guides/diagnose.md
+      - How a script is protected:
+          - scripts/compatibility.md
+          - scripts/checkpoints.md
+          - scripts/saves.md
+          - scripts/heartbeats.md
+          - scripts/launchers.md
+          - scripts/startup-hook.md
+          - scripts/adapters.md
+  - Run in a cluster:
+      - Install: guides/install.md
+      - First day on GPUs: guides/first-day-on-gpus.md
+      - Run a directory: guides/run.md
+      - Protect your own script: guides/own-script.md
+      - Bring an image and data: guides/images-and-data.md
+      - Start jobs from Python: guides/python.md
+      - Megatron: guides/megatron.md
+      - Ray and verl: guides/ray.md
+      - Manage jobs and get results: guides/manage-jobs.md
       - Running jobs:
           - jobs/recovery.md
           - jobs/scheduling.md
@@ -76,6 +75,7 @@ nav:
           - jobs/dashboard.md
           - jobs/troubleshooting.md
       - Running the cluster:
+          - Upgrade: guides/upgrade.md
           - cluster/operations.md
           - cluster/storage.md
           - cluster/network.md
@@ -118,19 +118,21 @@ nav:
   - 中文:
       - 简介: zh/index.md
       - 快速入门: zh/quick-start.md
-      - zh/guides/run.md
-      - zh/guides/images-and-data.md
-      - zh/guides/python.md
-      - zh/guides/own-script.md
-      - zh/guides/megatron.md
-      - zh/guides/ray.md
-      - zh/guides/fine-tune.md
-      - zh/guides/recipes.md
-      - zh/guides/lora.md
-      - zh/guides/articles.md
-      - zh/guides/diagnose.md
-      - zh/guides/manage-jobs.md
-      - zh/guides/install.md
-      - zh/guides/upgrade.md
-      - zh/guides/one-machine.md
-      - zh/guides/first-day-on-gpus.md
+      - 微调并对话:
+          - zh/guides/fine-tune.md
+          - zh/guides/recipes.md
+          - zh/guides/articles.md
+      - 保护你自己的命令:
+          - zh/guides/one-machine.md
+          - zh/guides/diagnose.md
+      - 在集群中运行:
+          - zh/guides/install.md
+          - zh/guides/first-day-on-gpus.md
+          - zh/guides/run.md
+          - zh/guides/own-script.md
+          - zh/guides/images-and-data.md
+          - zh/guides/python.md
+          - zh/guides/megatron.md
+          - zh/guides/ray.md
+          - zh/guides/manage-jobs.md
+          - zh/guides/upgrade.md
