@@ -142,6 +142,8 @@ def _fit_page(command: Any, page: str, place: Place) -> None:
         name = parameter.opts[0] if isinstance(parameter, TyperOption) else parameter.name
         parameter.help = place.texts.get(f"{page} {name}") or place.texts.get(name) or parameter.help
         parameter.hidden = name in place.hidden_options or f"{page} {name}" in place.hidden_options
+        if isinstance(parameter, TyperOption) and parameter.is_flag:
+            parameter.metavar = ""  # Typer 0.29 would show <bool>, as if the flag took a value.
         if place.is_local and name == "--local":
             parameter.default = True
         if place.is_local and name in CLUSTER_OPTIONS:

@@ -43,6 +43,7 @@ def test_help_page_has_valid_examples(program: str, page: str) -> None:
             command = command.commands[words.pop(0)]
         command.make_context(command.name, words)  # This parses the arguments without running the command.
     assert "--local" not in text
+    assert "<bool>" not in text.replace("--help -h <bool>", "")  # Typer creates this option itself.
     if place.is_local and page:
         assert KUBERNETES_WORDS.findall(text) == []
 
