@@ -6,7 +6,10 @@ from pathlib import Path
 
 
 def find_install_command(prefix: Path) -> str:
-    """Return the command that adds a package to an environment. That of a tool is not the one of the user's `pip`."""
+    """Return the command that adds a package to an environment.
+
+    pipx and `uv tool` give each program an environment of its own, which the user's `pip` does not change.
+    """
     if (prefix / "pipx_metadata.json").exists():
         return f"pipx runpip {prefix.name} install"
     if (prefix / "uv-receipt.toml").exists():
