@@ -25,6 +25,9 @@ settings.load_profile("busy-host")
 # width.
 os.environ.pop("COLUMNS", None)
 
+# The workers share the cores, so the threads of a test's PyTorch program must not spin while they wait.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
 
 def pytest_collection_finish() -> None:
     """Keep imported modules and test parameters out of garbage collection, so that it does not scan them repeatedly."""

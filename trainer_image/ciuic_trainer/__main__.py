@@ -35,6 +35,7 @@ from ciuic.system import ptrace
 from ciuic_api.names import localize_commands
 from ciuic_api.spec.elastic import find_partition_error
 from ciuic_api.training.deepspeed_conflicts import find_deepspeed_error
+from ciuic_api.training.environment import LIBRARY_VARIABLES
 from ciuic_api.training.spec import LENGTH_REQUIRED, Training
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
@@ -165,8 +166,8 @@ def exit_immediately(code: int) -> NoReturn:
 
 
 if __name__ == "__main__":
-    # PyTorch would replace some operators with Triton kernels, which need a C compiler and Python's headers.
-    os.environ.setdefault("TORCH_DISABLE_NATIVE_JIT", "1")
+    for variable, default in LIBRARY_VARIABLES.items():
+        os.environ.setdefault(variable, default)
     library_notices.redirect(has_log=True)
     if fork_points.STANDBY_ENV in os.environ:
         stand_by(Path(os.environ[fork_points.STANDBY_ENV]), sys.argv[1:])

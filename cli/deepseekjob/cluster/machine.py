@@ -31,6 +31,7 @@ from ciuic_api.records import RECORD_PLURAL
 from ciuic_api.spec.job_class import JobClass
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.status.job import TERMINAL, JobStatus, State
+from ciuic_api.training.environment import LIBRARY_VARIABLES
 from ciuic_api.wire.agent_config import CACHE_ENV
 from deepseekjob.errors import ClientError, NotFoundError
 from deepseekjob.notices import report_hint
@@ -175,7 +176,7 @@ class Machine(Cluster):
     def add_trainer_variables(self, environ: Mapping[str, str]) -> dict[str, str]:
         """Return the environment of a run, a preview, an export or a chat. All of them share the user's model
         caches."""
-        variables = {CACHE_ENV: str(self.root / ".cache"), "TORCH_DISABLE_NATIVE_JIT": "1"}  # That needs a compiler.
+        variables = {CACHE_ENV: str(self.root / ".cache"), **LIBRARY_VARIABLES}
         home = environ.get("HOME", "")
         if os.access(home, os.W_OK):  # Without these variables, the trainer prefers the job's cache.
             caches = environ.get("XDG_CACHE_HOME") or f"{home}/.cache"

@@ -19,7 +19,8 @@ ARGUMENTS = ("finetune", "model", "data.jsonl", "--lr", "0.005", "--epochs", "5"
 
 
 @pytest.fixture
-def project(tmp_path: Path) -> Path:
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.delenv("OMP_WAIT_POLICY")  # The trainer must set this itself.
     subprocess.run([sys.executable, "-m", "ciuic_trainer.commands.sample_model", tmp_path, "6"], check=True)
     return tmp_path
 
@@ -43,9 +44,10 @@ def test_qlora_run_survives_a_kill_and_ctrl_c_and_then_answers(project: Path) ->
     assert "on the CPU" in run.output and re.search(r"Step \d+ is saved", run.output), run.output
     assert "has no export yet" in call(project, "chat", name).stdout
 
-    result = call(project, *arguments)
+    result = call(project, *arguments, env={"OMP_DISPLAY_ENV": "verbose"})
     assert result.returncode == 0 and f"Continuing run {name}" in result.stdout, result.stdout
     assert f"deepseekjob chat {name}" in result.stdout and "deprecat" not in (run.output + result.stdout).lower()
+    assert set(re.findall(r"GOMP_SPINCOUNT = '(\d+)'", run.machine.get_run(name).log.read_text())) == {"0"}
     assert "already complete" in call(project, *arguments).stdout
     views = [call(project, *view).stdout for view in (["list"], ["status", name], ["status", name, "--history"])]
     assert KUBERNETES_WORDS.findall("".join([run.output, result.stdout, *views]).replace(str(project), "")) == []
