@@ -98,6 +98,7 @@ def test_losses_match_a_plain_loop(context: ForkServerContext, model: str, refer
         "data": {"path": str(tmp_path / "chat.jsonl"), "heldOutEvery": 0},
         "sequenceLength": 128,
         "microBatchSize": 1,
+        "accumulation": {"steps": 1},
         "weightDecay": 0,
         "learningRate": {"peak": 1e-5, "warmupSteps": 1},
     }
