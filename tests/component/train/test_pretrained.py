@@ -195,7 +195,8 @@ def test_lora_on_two_pods_resumes_and_merges_a_model_from_a_hub(
     exported = tmp_path / "exported"
     save_like_deepseek_v3(published, tmp_path / "dequantized")
     split_weights(published)
-    settings = {"steps": 2, "model": {"pretrained": "org/tiny"}, "lora": {"rank": 2}, "export": {"path": str(exported)}}
+    merged_export = {"path": str(exported), "format": "Merged"}
+    settings = {"steps": 2, "model": {"pretrained": "org/tiny"}, "lora": {"rank": 2}, "export": merged_export}
     fields = training(data, **SHORT_RUN | settings)
     with serve_mirror("org/tiny") as mirror, job(context, tmp_path, fields, memory_every=1) as running:
         mirror.publish(published)
