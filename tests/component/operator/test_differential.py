@@ -100,7 +100,7 @@ def test_state_is_verified(get_comparison: Compare, program: Program) -> None:
 @for_programs("accelerate_loader", "lightning_best", "lightning_exact_only", "trainer_patience")
 def test_first_batch_is_compared(get_comparison: Compare, program: Program) -> None:
     log = get_comparison(program).killed.ours.log
-    assert "first batch is the same" in log, log
+    assert "learning rate and next batch" in log, log
 
 
 @for_programs("lightning_within_epoch", "trainer_stream")
