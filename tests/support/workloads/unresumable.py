@@ -37,6 +37,8 @@ def train_with_own_framework() -> None:
             with checkpoints.saving(OUTPUT / f"step-{step}", Scope.JOB, step=step):
                 (OUTPUT / f"step-{step}").mkdir(parents=True, exist_ok=True)
                 (OUTPUT / f"step-{step}/weights").write_text(f"step {step} of attempt {os.environ['CIUIC_ATTEMPT']}")
+    moved = [path.read_text() for path in BASE.glob(".ciuic-output/*/moved/*/*/weights")]
+    (BASE / "moved").write_text(", ".join(moved))  # The job's completion deletes these files.
 
 
 def train_with_hugging_face() -> None:
