@@ -15,6 +15,9 @@ def test_selftest_passes_and_writes_an_anonymous_report(tmp_path: Path, accelera
     variables = {"HF_HUB_OFFLINE": "1"}
     if accelerator == "nvidia":
         variables |= simulated_gpus.build_variables(tmp_path / "gpus", count=1)
+        # The simulator allocates the logits of each operator anew. With small pages, the page faults would take a third
+        # of each step.
+        variables["THP_MEM_ALLOC_ENABLE"] = "1"
     result = call(tmp_path, "selftest", env=variables, timeout_seconds=850)
     assert result.returncode == 0, result.stdout
     report = (tmp_path / "deepseekjob-report.txt").read_text()
