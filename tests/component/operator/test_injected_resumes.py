@@ -60,6 +60,10 @@ def list_warnings(status: dict[str, Any]) -> dict[str, str]:
     return {warning["reason"]: warning["cause"] for warning in status.get("warnings", ())}
 
 
+def list_moved_directories(base: Path) -> list[Path]:
+    return list(base.glob(".ciuic-output/*/moved"))
+
+
 async def test_trainer_that_cannot_load_its_checkpoints_completes(run: Run, tmp_path: Path) -> None:
     status, pinned = await run("partial-save")
     assert [entry["reason"] for entry in status["failureHistory"]] == ["RankKilled", *["LoadFailed"] * 3]
@@ -91,8 +95,8 @@ async def test_folds_in_one_directory_never_load_each_other(run: Run, tmp_path: 
     assert (tmp_path / "result").read_text() == "24 steps"
 
 
-async def test_newest_abandoned_checkpoint_stays_on_the_volume_until_the_job_completes(run: Run, tmp_path: Path) -> None:
+async def test_newest_abandoned_checkpoint_stays_on_the_volume_until_completion(run: Run, tmp_path: Path) -> None:
     """The older one is left in place, where the script saves over it as it would in a plain Job."""
     await run("own-framework", has_store=False)
     assert (tmp_path / "moved").read_text() == "step 8 of attempt 1"
-    assert not list(tmp_path.glob(".ciuic-output/*/moved"))
+    assert not list_moved_directories(tmp_path)
