@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from tokenizers import Tokenizer, models
-from transformers import AutoTokenizer
+from transformers import AutoTokenizer, TextStreamer
 
 from ciuic_api.training.spec import PromptFormat
 from ciuic_trainer.commands import tokenize
@@ -250,3 +250,13 @@ def test_plain_prompts_are_joined_with_their_completions(tmp_path: Path) -> None
 def test_unusable_templates_are_reported(tmp_path: Path, template: str | None, message: str) -> None:
     with pytest.raises(InvalidRecordError, match=message):
         show(write_tokenizer(tmp_path, template), RECORDS[0])
+
+
+def test_answer_with_several_lines_can_be_streamed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    directory = write_tokenizer(tmp_path, get_template("qwen2"))
+    answer = "Rye.\nOats.\n\n燕麦。"
+    streamer = TextStreamer(Encoder.load(directory))
+    for token in AutoTokenizer.from_pretrained(directory).encode(answer, add_special_tokens=False):
+        streamer.put(np.array([token]))
+    streamer.end()
+    assert capsys.readouterr().out == f"{answer}\n"

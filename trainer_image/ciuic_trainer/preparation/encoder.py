@@ -141,8 +141,9 @@ class Encoder:
         conversation = parse_conversation({}, [*messages, {"role": "assistant", "content": "?"}])
         return self.chat.encode_prompt(conversation.messages[:-1])
 
-    def decode(self, ids: list[int]) -> str:
-        text: str = self._backend.decode(ids, skip_special_tokens=False)
+    def decode(self, ids: list[int] | int) -> str:
+        """Return the text of tokens. transformers' streamer passes a single one after a line break."""
+        text: str = self._backend.decode([ids] if isinstance(ids, int) else ids, skip_special_tokens=False)
         return text
 
     def _require_template(self) -> ChatTemplate:
