@@ -8,7 +8,7 @@ import enum
 import json
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Annotated, Any, Literal
@@ -185,7 +185,7 @@ class ParsedConfig:
     """The dotted paths of the keys whose value is "auto"."""
     errors: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
-    """Sentences that name the keys which have no effect."""
+    """Sentences that name the keys which have no effect, or another one than in DeepSpeed."""
 
     def resolve_zero(self, hidden_size: int) -> ZeroOptimization:
         """Return the ZeRO settings, with the sizes that transformers derives from the model's hidden size for
@@ -229,6 +229,7 @@ class _Parser:
         values = self._read_block(config, Settings, "")
         self._drop_ineffective_zero_keys(values.get("zero_optimization", {}))
         settings = Settings.model_validate(values)
+        self._notes += _describe_engine(settings.zero_optimization)
         self._check_scheduler(settings.scheduler, config)
         ignored = (f"Ignoring {', '.join(paths)}: {reason}." for reason, paths in self._ignored.items())
         return ParsedConfig(settings, frozenset(self._auto_keys), tuple(self._errors), (*self._notes, *ignored))
@@ -288,8 +289,6 @@ class _Parser:
     def _drop_ineffective_zero_keys(self, zero: dict[str, Any]) -> None:
         """Remove the keys that DeepSpeed accepts but does not use, so that no other code has to check for them."""
         parsed = ZeroOptimization.model_validate(zero)
-        if parsed.stage == 0:
-            self._notes.append("Stage 0 runs as stage 1, which gives the same result with less memory.")
         if parsed.stage < 3:
             for key in [key for key in zero if key.startswith(("stage3_", "offload_param", "zero_hpz_"))]:
                 del zero[key]
@@ -313,6 +312,14 @@ class _Parser:
         }[scheduler.type]
         for key in sorted(inapplicable & scheduler.params.model_fields_set):
             self._errors.append(f"scheduler.params.{key} is not a parameter of {scheduler.type} (remove it)")
+
+
+def _describe_engine(zero: ZeroOptimization) -> Iterator[str]:
+    """Yield a sentence for each setting that the trainer implements in another way than DeepSpeed does."""
+    if zero.stage < 3:
+        yield f"Stage {zero.stage} runs on the stage 3 engine, with all weights kept on every rank."
+    if OffloadDevice.NVME in (zero.offload_param.device, zero.offload_optimizer.device):
+        yield "NVMe offload uses memory-mapped files, not DeepSpeed's asynchronous I/O."
 
 
 def _selects_default(path: str, value: Any) -> bool:

@@ -13,14 +13,11 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
-from unittest.mock import patch
 
 import torch
 import torch.distributed
 from torch.distributed import ProcessGroup
 from torch.nn import Parameter
-
-from ciuic_trainer.engine import collectives
 
 IMPORTED_ON_FIRST_USE = (
     "deepspeed.comm.mori",
@@ -310,6 +307,17 @@ class ExpertGroups:
 # --- Initialization ---
 
 
+@contextmanager
+def _replace_attribute(owner: object, name: str, replacement: object) -> Iterator[None]:
+    """Replace an attribute of a class or module within the context. Raises KeyError if `owner` does not define it."""
+    original = vars(owner)[name]
+    setattr(owner, name, replacement)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
+
+
 def import_lazy_modules() -> None:
     """Import the modules that DeepSpeed imports on first use, so that forked ranks start faster.
 
@@ -318,7 +326,7 @@ def import_lazy_modules() -> None:
     """
     from deepspeed.runtime import compiler
 
-    with patch.object(compiler, "compile", lambda: lambda function: function):
+    with _replace_attribute(compiler, "compile", lambda: lambda function: function):
         for name in IMPORTED_ON_FIRST_USE:
             importlib.import_module(name)
 
@@ -329,7 +337,6 @@ def init_distributed(backend: str) -> None:
 
     deepspeed.ops.__compatible_ops__ = {}  # Avoids compiling a shared-memory all-reduce that only inference uses.
     deepspeed.init_distributed(backend, dist_init_required=False)
-    collectives.install()
 
 
 @contextmanager
@@ -350,9 +357,9 @@ def skip_matrix_initialization() -> Iterator[None]:
             _internals(parameter).partition()
 
     with (
-        patch.object(Init, "_zero_init_param", partition),
-        patch.object(torch.nn.Linear, "reset_parameters", lambda _: None),
-        patch.object(torch.nn.Embedding, "reset_parameters", lambda _: None),
+        _replace_attribute(Init, "_zero_init_param", partition),
+        _replace_attribute(torch.nn.Linear, "reset_parameters", lambda _: None),
+        _replace_attribute(torch.nn.Embedding, "reset_parameters", lambda _: None),
     ):
         yield
 
@@ -379,8 +386,8 @@ def relocate_optimizer_tensors(move: TensorFunction) -> Iterator[None]:
             flat.grad = move(flat.grad)
 
     with (
-        patch.object(Optimizer, "_create_fp32_partitions", create_and_move),
-        patch.object(Optimizer, "initialize_optimizer_states", initialize_and_move),
+        _replace_attribute(Optimizer, "_create_fp32_partitions", create_and_move),
+        _replace_attribute(Optimizer, "initialize_optimizer_states", initialize_and_move),
     ):
         yield
 
