@@ -29,14 +29,13 @@ RUN --mount=type=bind,source=agent/launcher.c,target=/run/build/launcher.c \
     && gcc -static -Os -s -Wall -Wextra -Werror -o /ciuic/bin/python /run/build/launcher.c \
     && python3 /run/build/bundle.py
 
-# Ranks import these packages too, with their own interpreter, so the sources are kept. Copying changes modification times,
+# Scripts import `ciuic` too, with their own interpreter, so the sources are kept. Copying changes modification times,
 # so the bytecode must not depend on them.
 FROM tools AS packages
 COPY rank/ciuic /ciuic/packages/ciuic
 COPY agent/ciuic_agent /ciuic/packages/ciuic_agent
 COPY store/ciuic_store /ciuic/packages/ciuic_store
 COPY api/ciuic_api /ciuic/packages/ciuic_api
-COPY trainer_image/ciuic_trainer /ciuic/packages/ciuic_trainer
 # The volume is read-only in the trainer container, so it must already have the mount points of other volumes.
 RUN mkdir /ciuic/memory /ciuic/datasets /ciuic/disk /ciuic/checkpoints
 RUN python3 -m compileall -q --invalidation-mode unchecked-hash /ciuic/packages && chmod -R a+rX /ciuic

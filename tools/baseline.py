@@ -1,7 +1,7 @@
 """Describes the interfaces that must stay compatible between releases, and compares them with the recorded baseline.
 
-They are the stored checkpoints, and what the pods of a running job exchange with the operator. The CRDs are alpha and
-may change.
+They are the stored checkpoints, what the pods of a running job exchange with the operator, and what an agent exchanges
+with the trainer of a pinned image. The CRDs are alpha and may change.
 
 `python -m tools.baseline` records the current commit as the baseline. `tests/contract/test_baseline.py` then allows
 only additions, and the upgrade test starts from that commit. See docs/design/tenants-and-upgrades.md.
@@ -10,15 +10,20 @@ A description maps the path of each field, such as `wire.config.nodes`, to its f
 constrain it. Class names do not appear, so they can change freely.
 """
 
+import dataclasses
 import json
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 
+from ciuic.ipc import TRAINER_FORMAT, fork_points, progress
+from ciuic.ipc.messages import RankMessage
+from ciuic.ipc.processes import ProcessRecord
+from ciuic.ipc.rank_env import RankEnv
 from ciuic_api import records
 from ciuic_api.spec.fingerprint import build_fingerprint
 from ciuic_api.spec.job import JobSpec
@@ -48,6 +53,10 @@ STRUCTS: dict[str, Any] = {
     "store.attempt": Attempt,
     "store.owner": messages.Owner,
     "store.pin": Pin,
+    # A breaking change of these also needs a new TRAINER_FORMAT.
+    "trainer.process": ProcessRecord,
+    "trainer.fork": fork_points.Request,
+    **{f"trainer.message.{kind.__name__}": kind for kind in get_args(RankMessage)},
 }
 STRICT_PREFIXES = tuple(
     f"{name}." for name in ("store.manifest", "store.run") if not STRUCTS[name].__struct_config__.omit_defaults
@@ -79,6 +88,10 @@ def _derive_values() -> Iterator[tuple[str, Any]]:
     spec = JobSpec.model_validate({"nodes": 1, "training": {"steps": 1}})
     for field, items in build_fingerprint(spec, "image").items():
         yield f"fingerprint.trainer.{field}", list(items)
+    yield "trainer.format", TRAINER_FORMAT
+    for variable in dataclasses.fields(RankEnv):
+        yield f"trainer.env.{variable.name}", variable.type
+    yield "trainer.progress_bytes", progress.FILE_BYTES
     yield "agent.path", messages.PATH
     yield "agent.headers", [messages.HEADER_NAMESPACE, messages.HEADER_JOB, messages.HEADER_JOB_UID]
 

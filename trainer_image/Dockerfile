@@ -102,7 +102,6 @@ FROM libraries-cuda13 AS libraries-cuda12
 
 FROM libraries-cuda${CUDA} AS dependencies
 ENV PATH=/opt/ciuic/venv/bin:$PATH \
-    PYTHONPATH=/opt/ciuic/lib \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \
     LD_LIBRARY_PATH=/usr/local/nvidia/lib:/usr/local/nvidia/lib64 \
@@ -175,15 +174,18 @@ LABEL org.opencontainers.image.title="deepseek-train" \
       io.ciuic.march.x86_64="${MARCH_X86_64}" \
       io.ciuic.march.aarch64="${MARCH_AARCH64}"
 
-# The project code is copied last, so that code changes rebuild in seconds. This copy serves the offline commands; in
-# training pods, the copy from the agent image takes precedence.
+# The project code is copied last, so that code changes rebuild in seconds. The ranks of the built-in trainer run this copy.
+# A .pth file finds it even if a job sets PYTHONPATH. The two programs put it first, because a `command` gets the agent's copy.
 COPY rank/ciuic /opt/ciuic/lib/ciuic
 COPY store/ciuic_store /opt/ciuic/lib/ciuic_store
 COPY api/ciuic_api /opt/ciuic/lib/ciuic_api
 COPY trainer_image/ciuic_trainer /opt/ciuic/lib/ciuic_trainer
-RUN python -m compileall -q /opt/ciuic/lib \
-    && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.tokenize "$@"\n' > /opt/ciuic/venv/bin/ciuic-tokenize \
-    && printf '#!/bin/sh\nexec python -m ciuic_trainer.commands.export "$@"\n' > /opt/ciuic/venv/bin/ciuic-export \
+RUN echo /opt/ciuic/lib > "$(python -c 'import site; print(site.getsitepackages()[0])')/deepseekjob.pth" \
+    && python -m compileall -q /opt/ciuic/lib \
+    && for name in tokenize export; do \
+         printf '#!/bin/sh\nPYTHONPATH=/opt/ciuic/lib${PYTHONPATH:+:$PYTHONPATH} exec python -m ciuic_trainer.commands.%s "$@"\n' \
+           "$name" > "/opt/ciuic/venv/bin/ciuic-$name"; \
+       done \
     && chmod 755 /opt/ciuic/venv/bin/ciuic-* \
     && ciuic-tokenize /opt/ciuic/data/kjv.txt /opt/ciuic/data/kjv \
     && chmod -R a+rX /opt/ciuic/lib /opt/ciuic/data/kjv

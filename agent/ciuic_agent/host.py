@@ -63,7 +63,7 @@ class Host(ABC):
 
     @abstractmethod
     def prepare_packages(self, scratch_dir: Path) -> Path:
-        """Return the directory from which the ranks import `ciuic`."""
+        """Return the directory from which a custom command imports `ciuic`."""
 
     @abstractmethod
     def choose_dataset_dir(self, scratch_dir: Path, disk_dir: Path) -> Path:

@@ -59,9 +59,9 @@ def activate_packages(config: AgentConfig, environ: Mapping[str, str]) -> dict[s
 
 
 def build_python_path(environ: Mapping[str, str], packages_dir: Path = PACKAGES_DIR) -> str:
-    """Return the container's PYTHONPATH with the directory of the agent's packages in front.
+    """Return the PYTHONPATH of a custom command: the container's, with the directory of the agent's packages in front.
 
-    The agent's copies take precedence over any in the image, because ranks and the agent share binary file formats.
+    The agent's copies take precedence over any in the image, because scripts and the agent share binary file formats.
     """
     entries = [str(packages_dir)]
     if environ.get("PYTHONPATH"):

@@ -47,7 +47,7 @@ def run_in_image(image: str, directory: Path, *command: str, has_gpu: bool) -> s
         variables = simulated_gpus.build_variables(directory, count=1) | {
             "LD_PRELOAD": "/simulator/libsimgpu.so",
             "LD_LIBRARY_PATH": "/simulator",
-            "PYTHONPATH": "/site:/opt/ciuic/lib",
+            "PYTHONPATH": "/site",
             "SIMGPU_DIR": "/work",
         }
         mounts |= {simulated_gpus.build_library().parent: "/simulator", simulated_gpus.SITE_DIR: "/site"}

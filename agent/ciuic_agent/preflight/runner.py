@@ -20,6 +20,7 @@ from ciuic_agent.preflight.benchmark import run_benchmark
 from ciuic_agent.preflight.gpus import GpuCheck, check_gpus, describe_as_warning, describe_unknown
 from ciuic_agent.preflight.network import UPDATE_ADVICE, check_network, has_lost_link, run_probe, start_probe_server
 from ciuic_agent.preflight.software import check_software, read_nccl_version
+from ciuic_agent.preflight.trainer import check_trainer
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.rdma.selection import check_rdma
 from ciuic_agent.threads import run_in_thread
@@ -59,6 +60,7 @@ def check_shared_memory(config: AgentConfig, environ: Mapping[str, str]) -> Pref
 
 
 CHECKS: tuple[Callable[[AgentConfig, Mapping[str, str]], Preflight], ...] = (
+    check_trainer,
     check_network,
     partial(check_rdma, read_nccl_version=read_nccl_version),
     check_shared_memory,

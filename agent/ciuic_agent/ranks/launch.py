@@ -517,7 +517,8 @@ class Launcher:
         """Return the environment shared by all ranks: the container's, without agent-only variables and with defaults
         added."""
         base = activate_packages(self._config, self.filter_environ())
-        base["PYTHONPATH"] = build_python_path(base, self.packages_dir)
+        if self.command:  # The built-in trainer imports all of our packages from its own image.
+            base["PYTHONPATH"] = build_python_path(base, self.packages_dir)
         base |= {variable.name: variable.value for variable in self.list_variables()}
         if self._uses_startup_hook:
             base["PYTHONPATH"] = os.pathsep.join((str(SITE_DIR), base["PYTHONPATH"]))

@@ -10,6 +10,8 @@ from .lineage import Int64
 
 RDMA_UNAVAILABLE = "RdmaUnavailable"
 """The code of the finding that a pod has no usable RDMA port."""
+TRAINER_UNUSABLE = "TrainerUnusable"
+"""The code of the finding that the image has no built-in trainer which works with the agent."""
 RDMA_PORTS = "RDMA ports"
 """The name of the fact that counts a pod's usable RDMA ports."""
 MAX_INTERFACES = 16

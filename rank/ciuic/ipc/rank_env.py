@@ -139,9 +139,11 @@ class RankEnv:
 
     @classmethod
     def from_environ(cls, environ: Mapping[str, str]) -> RankEnv:
-        values = json.loads(environ[RANK_ENV])
+        """Read what `to_environ` has written, also in another release with the same `TRAINER_FORMAT`."""
+        written = json.loads(environ[RANK_ENV])
+        values = {field.name: written[field.name] for field in fields(cls) if field.name in written}
         for field in fields(cls):
-            if str(field.type).startswith("Path") and values[field.name] is not None:
+            if str(field.type).startswith("Path") and values.get(field.name) is not None:
                 values[field.name] = Path(values[field.name])
         values["skips"] = tuple(Skip(**skip) for skip in values["skips"])
         if values["restore"] is not None:

@@ -20,6 +20,7 @@ from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables
 from ciuic_api.wire.preflight import (
     RDMA_UNAVAILABLE,
+    TRAINER_UNUSABLE,
     GpuFact,
     Interface,
     Preflight,
@@ -209,7 +210,7 @@ def handle_unhealthy_pods(world: World) -> Plan | None:
 def handle_failed_checks(world: World, failed: Mapping[int, PreflightProblem]) -> Plan:
     """Move the first of the failed slots to another node, or wait for the user if the spec may be the cause."""
     slot, problem = next(iter(failed.items()))
-    is_image_mismatch = problem.code == DRIVER_TOO_OLD.name
+    is_image_mismatch = problem.code in (DRIVER_TOO_OLD.name, TRAINER_UNUSABLE)
     if is_image_mismatch or not have_ranks_run(world.job.status) or len(failed) > max(1, world.job.nodes // 2):
         notice = Notice(
             join_sentences(f"Preflight failed: {problem.message}"), slot, remedy=join_sentences(problem.remedy) or None
