@@ -46,6 +46,7 @@ nav:
           - trainer/supported-models.md
           - trainer/deepspeed.md
           - trainer/elastic.md
+          - trainer/image.md
   - Protect your own command:
       - Train on one machine: guides/one-machine.md
       - Find out why a job failed or is slow: guides/diagnose.md
@@ -56,6 +57,7 @@ nav:
           - scripts/heartbeats.md
           - scripts/launchers.md
           - scripts/startup-hook.md
+          - scripts/warm-restarts.md
           - scripts/adapters.md
   - Run in a cluster:
       - Install: guides/install.md

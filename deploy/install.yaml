@@ -207,8 +207,8 @@ spec:
               image:
                 type: string
                 description: The image of the rank pods. A `command` can use any image, because the agent is injected. `training`
-                  needs the trainer image. Defaults to the image of the job's class for a `command`, and then to the chart
-                  value `trainerImage`.
+                  runs the trainer that this image holds; see docs/trainer/image.md. Defaults to the image of the job's class
+                  for a `command`, and then to the chart value `trainerImage`.
                 minLength: 1
                 maxLength: 1024
               training:
@@ -1567,12 +1567,14 @@ spec:
                     - Disabled
                   prefork:
                     type: string
-                    description: '`Auto` restarts warm where that is safe: each worker is forked again from the point after
-                      its imports and before its own code, so the shell, the launcher and the imports are not repeated. `Disabled`
-                      runs the whole command again. This also applies to the built-in trainer.'
+                    description: Selects the programs that restart warm, by forking each worker from a process that has done
+                      its imports. `Auto` forks only the built-in trainer, so a `command` runs from its beginning in every
+                      attempt. `Enabled` also traces and forks the workers of a `command`, so that its shell, its launcher
+                      and its imports are not repeated. `Disabled` forks nothing. See docs/scripts/warm-restarts.md.
                     default: Auto
                     enum:
                     - Auto
+                    - Enabled
                     - Disabled
                   disabledAdapters:
                     type: array
@@ -1982,9 +1984,10 @@ spec:
                         maximum: 1000
                   spares:
                     type: integer
-                    description: The number of warm standby pods in addition to `nodes`. A spare has pulled the image, passed
-                      the preflight checks and done the imports of the built-in trainer or of a direct command such as `torchrun
-                      train.py`, so it can replace a lost pod immediately. It requests the same resources as a training pod.
+                    description: 'The number of warm standby pods in addition to `nodes`. A spare has pulled the image, passed
+                      the preflight checks and done the imports of the built-in trainer, so it can replace a lost pod immediately.
+                      It does the imports of a `command` only with `hook.prefork: Enabled`. It requests the same resources
+                      as a training pod.'
                     default: 0
                     minimum: 0
                     maximum: 64

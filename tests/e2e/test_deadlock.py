@@ -16,7 +16,7 @@ def build_job(name: str) -> dict[str, Any]:
         "apiVersion": "ciuic.io/v1alpha1",
         "kind": "DeepSeekJob",
         "metadata": {"name": name, "labels": {"ciuic.io/watchdog": "true"}},
-        "spec": {"nodes": 2, "accelerator": "cpu", "hook": {"prefork": "Disabled"}, "command": ["sh", "-c", "sleep 5"]},
+        "spec": {"nodes": 2, "accelerator": "cpu", "command": ["sh", "-c", "sleep 5"]},
     }
 
 

@@ -33,7 +33,7 @@ class Tenant:
         self.kubectl("create", "-n", self.namespace, "-f", "-", stdin=body)
 
     def submit(self, name: str, code: str = "exit(1)", nodes: int = 1, **spec: Any) -> TrainingJob:
-        self.create(script(name, code, nodes, hook={"prefork": "Disabled"}, **spec))
+        self.create(script(name, code, nodes, **spec))
         return TrainingJob(self.kubectl, self.namespace, name, {})
 
     def can_create(self, resource: str, namespace: str) -> bool:
@@ -94,7 +94,7 @@ def kill_rank_and_wait(victim: TrainingJob) -> None:
 def test_hostile_tenant_cannot_disturb_another_job(
     apply: Apply, tenant: Tenant, operator: Operator, kubectl: Command
 ) -> None:
-    victim = apply(script("victim", REPORT_STEPS, hook={"prefork": "Disabled"}))
+    victim = apply(script("victim", REPORT_STEPS))
     victim.wait_state("Running")
     pod_uids = victim.uids()
     operator_restarts = count_restarts(operator)

@@ -27,7 +27,7 @@ raise RuntimeError("requested crash")
 
 def test_new_job_resumes_from_a_volume(apply: Apply, deepseek: Command, namespace: str, volume: Path) -> None:
     checkpoint = {"path": "pvc://shared/ckpts", "directory": "/tmp/output"}
-    body = jobs.script("volume", SCRIPT, checkpoint=checkpoint, hook={"prefork": "Disabled"})
+    body = jobs.script("volume", SCRIPT, checkpoint=checkpoint)
     job = apply(body)
     assert "Volume shared denies user 65532" in job.wait_reason("StoreRefused")["message"]
     volume.chmod(0o777)

@@ -719,4 +719,5 @@ def make_spec(nodes: int, steps: int, peers: int = 0, workload: Workload = Workl
     if workload is Workload.TRAINER:
         training = {"steps": steps, "snapshots": {"peers": peers}}
         return builders.spec(nodes, training=training, checkpoint=checkpoint, **fields)
+    fields.setdefault("hook", {"prefork": "Enabled"})  # Such a job still starts cold whenever it has a doubt.
     return builders.spec(nodes, command=["python", "train.py"], checkpoint=checkpoint, **fields)

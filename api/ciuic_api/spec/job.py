@@ -91,6 +91,7 @@ CUSTOM_ACCELERATOR_RULE = cel(
 
 class Prefork(enum.StrEnum):
     AUTO = "Auto"
+    ENABLED = "Enabled"
     DISABLED = "Disabled"
 
 
@@ -107,9 +108,10 @@ class Hook(Schema):
     to the script, finds the workers below a launcher, and resumes the Hugging Face Trainer. `Disabled` turns all of
     this off. The built-in trainer never uses the hook."""
     prefork: Prefork = Prefork.AUTO
-    """`Auto` restarts warm where that is safe: each worker is forked again from the point after its imports and before
-    its own code, so the shell, the launcher and the imports are not repeated. `Disabled` runs the whole command again.
-    This also applies to the built-in trainer."""
+    """Selects the programs that restart warm, by forking each worker from a process that has done its imports. `Auto`
+    forks only the built-in trainer, so a `command` runs from its beginning in every attempt. `Enabled` also traces and
+    forks the workers of a `command`, so that its shell, its launcher and its imports are not repeated. `Disabled` forks
+    nothing. See docs/scripts/warm-restarts.md."""
     disabled_adapters: Annotated[tuple[AdapterName, ...] | None, Field(min_length=1, max_length=MAX_ADAPTERS)] = None
     """The adapters that the hook does not load, such as `lightning` or `transformers`. Their frameworks are then
     neither observed nor resumed. An unknown name raises the warning `SpecIgnored`."""
@@ -228,9 +230,9 @@ class JobSpec(Schema):
     `Custom`, they come from customAccelerator."""
     custom_accelerator: CustomAccelerator | None = None
     image: Annotated[str | None, Field(min_length=1, max_length=1024)] = None
-    """The image of the rank pods. A `command` can use any image, because the agent is injected. `training` needs the
-    trainer image. Defaults to the image of the job's class for a `command`, and then to the chart value
-    `trainerImage`."""
+    """The image of the rank pods. A `command` can use any image, because the agent is injected. `training` runs the
+    trainer that this image holds; see docs/trainer/image.md. Defaults to the image of the job's class for a `command`,
+    and then to the chart value `trainerImage`."""
     training: Training | None = None
     command: Annotated[tuple[Argument, ...] | None, Field(min_length=1, max_length=MAX_ARGUMENTS)] = None
     """A custom training command: a script, or a launcher such as torchrun. `$(NAME)` is replaced with an environment
@@ -302,6 +304,13 @@ class JobSpec(Schema):
         if is_rank_command(self.full_command) or self.hook.mode is not HookMode.ENABLED:
             return LaunchMode.PER_RANK
         return LaunchMode.PER_NODE
+
+    @property
+    def wants_warm_restarts(self) -> bool:
+        """Whether `hook.prefork` covers this job's program. A user's own program is forked only on request."""
+        if self.hook.prefork is Prefork.AUTO:
+            return self.capabilities.has_managed_loop
+        return self.hook.prefork is Prefork.ENABLED
 
     @property
     def capabilities(self) -> Capabilities:

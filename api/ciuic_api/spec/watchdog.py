@@ -130,8 +130,8 @@ class Watchdog(Schema):
     restarts: Restarts = Restarts()
     spares: Annotated[int, bounded(0, 64)] = 0
     """The number of warm standby pods in addition to `nodes`. A spare has pulled the image, passed the preflight checks
-    and done the imports of the built-in trainer or of a direct command such as `torchrun train.py`, so it can replace a
-    lost pod immediately. It requests the same resources as a training pod."""
+    and done the imports of the built-in trainer, so it can replace a lost pod immediately. It does the imports of a
+    `command` only with `hook.prefork: Enabled`. It requests the same resources as a training pod."""
 
     def find_exit_action(self, exit_code: int) -> ExitAction | None:
         """Return the action of the rule for an exit code, which is negative for a signal, or None if there is no

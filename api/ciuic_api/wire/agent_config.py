@@ -170,7 +170,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     rdma: bool = False
     """Whether the job has requested RDMA devices."""
     require_rdma: bool = False
-    prefork: bool = True
+    prefork: bool = False
     """Whether ranks are forked from a process that has already imported PyTorch, instead of being started with exec."""
     startup_hook: bool = True
     """Whether the Python processes of a custom command load the startup hook."""

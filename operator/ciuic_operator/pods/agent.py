@@ -17,7 +17,7 @@ from ciuic_api.launchers import LaunchMode
 from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.checkpoint import AutomaticSaveMode, Checkpoint
 from ciuic_api.spec.fingerprint import build_fingerprint
-from ciuic_api.spec.job import HookMode, JobSpec, Prefork
+from ciuic_api.spec.job import HookMode, JobSpec
 from ciuic_api.spec.masking import build_archived_spec
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.security import build_restricted_context
@@ -131,7 +131,7 @@ def build_agent_config(
         persistent_paths=tuple(_list_persistent_mounts(pod_spec, trainer)),
         private_shm_directory=SHM_PATH if _has_private_shm(pod_spec, trainer) else None,
         interface=spec.network.interface,
-        prefork=spec.hook.prefork is Prefork.AUTO and spec.vendor.forkable and spec.launch_mode is not LaunchMode.RAY,
+        prefork=spec.wants_warm_restarts and spec.vendor.forkable and spec.launch_mode is not LaunchMode.RAY,
         startup_hook=spec.hook.mode is HookMode.ENABLED,
         disabled_adapters=spec.hook.disabled_adapters or (),
         disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.DISABLED,

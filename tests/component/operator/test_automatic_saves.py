@@ -92,7 +92,7 @@ async def train(
             checkpoint |= {"path": f"s3://{s3.bucket}/run", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
         await operator.start()
         command = [sys.executable, str(WORKLOADS / "automatic_saves.py"), str(directory)]
-        job.apply(nodes=nodes, command=command, hook={"prefork": "Disabled"}, checkpoint=checkpoint)
+        job.apply(nodes=nodes, command=command, checkpoint=checkpoint)
         training = Training(job, pods, s3, directory)
         await training.train_until(6)
         if has_store:

@@ -48,7 +48,6 @@ async def test_restarts_do_not_fill_the_volume_and_a_full_one_is_no_crash_loop(
     output = str(tmp_path / "output")
     job.apply(
         nodes=1,
-        hook={"prefork": "Disabled"},
         command=[sys.executable, "-c", SCRIPT, output, str(tmp_path)],
         checkpoint={"directory": output, "path": "pvc://small/runs", "keep": {"last": 2}},
     )

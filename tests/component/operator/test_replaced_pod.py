@@ -14,7 +14,7 @@ async def test_replaced_pod_kills_its_ranks_without_a_save(
     operator: OperatorProcess, job: LiveJob, tmp_path: Path
 ) -> None:
     await operator.start()
-    job.apply(nodes=1, hook={"prefork": "Disabled"}, launchMode="PerRank", command=["sh", "-c", SCRIPT])
+    job.apply(nodes=1, launchMode="PerRank", command=["sh", "-c", SCRIPT])
     await eventually("the pod exists", job.pods)
     pods = Pods(job, tmp_path, {}, None)
     try:

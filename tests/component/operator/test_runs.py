@@ -244,7 +244,7 @@ async def test_directory_that_only_the_script_knows_is_restored_in_new_pods_and_
     def submit() -> None:
         store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
         command = [sys.executable, "-c", FRAMEWORK, str(output)]
-        job.apply(nodes=1, command=command, hook={"prefork": "Disabled"}, checkpoint=store | {"run": "named"})
+        job.apply(nodes=1, command=command, checkpoint=store | {"run": "named"})
 
     async def wait_for_restore() -> None:
         def has_restored() -> bool:

@@ -52,7 +52,7 @@ def start(launch: Launch, tmp_path: Path, fault: str = "", launcher: str = "torc
         "pattern": "step-*.pt",
         "resumeArgs": ["--resume", "$(CIUIC_RESUME_FROM)"],
     }
-    launch.job.apply(command=[*launcher.split(), launch.worker], checkpoint=checkpoint)
+    launch.job.apply(command=[*launcher.split(), launch.worker], checkpoint=checkpoint, hook={"prefork": "Enabled"})
 
 
 async def wait_for_save(launch: Launch, attempt: int) -> None:

@@ -58,6 +58,8 @@ class Program:
     """`checkpoint.directory`, relative to the volume."""
     checkpoint: Mapping[str, Any] = field(default_factory=dict)
     """Other fields of `spec.checkpoint`."""
+    is_forked: bool = False
+    """Whether the job asks for warm restarts, because the program could show a difference from a new process."""
     varying: tuple[str, ...] = ()
     """Glob patterns of files whose names or contents differ between two plain runs. Only their number is compared."""
     can_gain: bool = False
@@ -146,7 +148,7 @@ EVICTED_DISK: dict[str, Any] = {"storage": Storage.DISKS, "fault": Fault.EVICTED
 
 CURRENT_PROGRAMS = (
     # Programs that train, without PyTorch.
-    Program("clock_seed", "9", directory=None, varying=("run-*", "orders.txt"), suite=SLOW),
+    Program("clock_seed", "9", directory=None, is_forked=True, varying=("run-*", "orders.txt"), suite=SLOW),
     Program("csv_logger", "28", suite=SLOW),
     Program("empty_directory", "5", directory="run", can_gain=True, extra_restarts=1, storage=Storage.DISKS),
     # A volume may have other writers, so both jobs find their used directory.
@@ -154,9 +156,9 @@ CURRENT_PROGRAMS = (
     Program("gan", "27", suite=SLOW),
     Program("lock_file", "7"),
     Program("loss_spike", "115"),
-    Program("newest_by_glob", "16", suite=SLOW),
-    Program("glob_on_oldest_python", "16", script="newest_by_glob.py", python=OLDEST),
-    Program("glob_on_newest_python", "16", script="newest_by_glob.py", python=NEWEST),
+    Program("newest_by_glob", "16", is_forked=True, suite=SLOW),
+    Program("glob_on_oldest_python", "16", script="newest_by_glob.py", python=OLDEST, is_forked=True),
+    Program("glob_on_newest_python", "16", script="newest_by_glob.py", python=NEWEST, is_forked=True),
     Program("nightly", "10", directory="pod/out", days=2),
     Program("numbered_files", "500"),
     Program("quick_saves", "19"),
@@ -183,7 +185,7 @@ CURRENT_PROGRAMS = (
         suite=SLOW,
     ),
     Program("large_checkpoint", "29", volume_bytes=20 * MIB),
-    Program("large_array", "7", directory=None, memory_bytes=560 * MIB, suite="pods"),
+    Program("large_array", "7", directory=None, memory_bytes=560 * MIB, is_forked=True, suite="pods"),
     # Other faults.
     Program("outage", "25", script="rotation.py", fault=Fault.OUTAGE),
     Program("lost_disk_with_link", "28", script="rotation.py", stored_step=24, **LOST_DISK),
@@ -231,7 +233,7 @@ CURRENT_PROGRAMS = (
     Program("work_queue", "26", varying=("out/tasks.db",), suite=SLOW),
     Program("optuna_study", "5", varying=("out/study.db", "out/*.joblib"), packages="optuna", suite="frameworks"),
     # PyTorch with torchrun.
-    Program("parent_pid", "7", shell="torchrun {}/parent_pid.py", directory=None, ranks=2),
+    Program("parent_pid", "7", shell="torchrun {}/parent_pid.py", directory=None, ranks=2, is_forked=True),
     Program(
         "smoke_test_first",
         "16",

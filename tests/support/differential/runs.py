@@ -92,6 +92,8 @@ class Run:
             checkpoint["directory"] = str(self.volume / program.directory)
         size = {"nodes": program.pods, "ranksPerNode": program.ranks, "accelerator": "cpu"}
         spec = {**size, "command": program.command, "checkpoint": checkpoint}
+        if program.is_forked:
+            spec["hook"] = {"prefork": "Enabled"}
         if program.max_restarts is not None:
             spec["watchdog"] = {"restarts": {"max": program.max_restarts}}
         return spec

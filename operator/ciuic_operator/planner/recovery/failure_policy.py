@@ -7,7 +7,7 @@ Drains, preemptions and users' requests are recorded, but not counted. Every rul
 1. Does the job end? It does above its limit, by a user's rule, or for a mistake in a job that has never trained.
 2. Is the checkpoint to blame? Only a bad checksum or exceptions inside its load show that.
 3. Is a node or a pod to blame? With evidence, the pod moves at once. Without it, each remedy is tried once.
-4. When and how do the ranks start? At once and warm after the first failure, and later and cold after the others.
+4. When and how do the ranks start? At once after the first failure, and later and never warm after the others.
 
 The wording of an error can show whether a node is at fault. It never changes the count, the limit, the wait or the
 checkpoint. `backoff`, `repairs`, `load_fallback` and `warm_restart` carry out the decisions. See

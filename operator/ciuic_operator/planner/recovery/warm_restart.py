@@ -1,6 +1,7 @@
 """Chooses between a warm and a cold restart.
 
-See docs/design/scripts.md.
+This applies to the built-in trainer, and to a custom command with `hook.prefork: Enabled`. Any other job runs its
+command from the beginning in every attempt, which needs no explanation. See docs/design/scripts.md.
 
 A custom command restarts warm in all pods or in none, because its launchers and shells depend on each other. If it can
 start alone, a new pod or a spare joins a warm restart by running it in advance.
@@ -11,7 +12,7 @@ The built-in trainer forks every attempt from the same state, including the firs
 from ciuic_api.launchers import LaunchMode, can_start_alone
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import NODE_OUT_OF_MEMORY, OUT_OF_MEMORY
-from ciuic_api.spec.job import HookMode, Prefork
+from ciuic_api.spec.job import HookMode
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_api.status.resume import START_CAUSE_MAX, Start, StartKind
 from ciuic_api.status.waits import StopCause
@@ -31,7 +32,8 @@ def choose_start(world: World, status: JobStatus) -> JobStatus:
     """Record how the ranks of a restarted job are started."""
     failure = status.last_failure
     is_recovery = failure is not None and follows_failure(status, failure)
-    if not is_recovery and not status.lineage:
+    is_first_start = not is_recovery and not status.lineage
+    if is_first_start or not world.job.spec.wants_warm_restarts:
         return update_status(status, start=None)
     cause = _find_setting(world, status)
     if not cause and is_recovery:
@@ -48,8 +50,6 @@ def choose_start(world: World, status: JobStatus) -> JobStatus:
 def _find_setting(world: World, status: JobStatus) -> str | None:
     """Return the setting or property of the job that rules out a warm restart, or None."""
     spec = world.job.spec
-    if spec.hook.prefork is Prefork.DISABLED:
-        return "hook.prefork is Disabled."
     if spec.command is not None and spec.hook.mode is HookMode.DISABLED:
         return "hook.mode is Disabled."
     if spec.command is not None and has_run_out_of_memory(status):
@@ -98,7 +98,9 @@ def should_keep_warm(world: World) -> bool:
     """
     command = world.job.spec.command
     status = world.job.status
-    if command is None or status.state in INACTIVE_STATES or _find_setting(world, status) is not None:
+    if command is None or not world.job.spec.wants_warm_restarts:
+        return False
+    if status.state in INACTIVE_STATES or _find_setting(world, status) is not None:
         return False
     if status.stop is not None and status.stop.cause not in (StopCause.DRAIN, StopCause.REPLACEMENT):
         return False

@@ -65,8 +65,13 @@ def test_vendor_settings_reach_pods_and_ranks(
 
 @pytest.mark.parametrize(
     ("fields", "forks"),
-    [({}, True), ({"hook": {"prefork": "Disabled"}}, False), ({"accelerator": "ascend"}, False)],
-    ids=["default", "disabled", "unsupported-vendor"],
+    [
+        pytest.param({}, True, id="trainer"),
+        pytest.param({"hook": {"prefork": "Disabled"}}, False, id="disabled"),
+        pytest.param({"accelerator": "ascend"}, False, id="unsupported-vendor"),
+        pytest.param({"command": ["train"]}, False, id="script"),
+        pytest.param({"command": ["train"], "hook": {"prefork": "Enabled"}}, True, id="script-on-request"),
+    ],
 )
 def test_prefork_depends_on_spec_and_vendor(fields: dict[str, Any], forks: bool) -> None:
     (container,) = build_rank_pod(job(**({"accelerator": "cpu"} | fields)), 0, 0, PLATFORM)["spec"]["containers"]

@@ -23,6 +23,7 @@ from tests.support.failing_job import BARE_SCRIPT, BUG, SCRIPT, SLOTS, TRAINER, 
 from tests.unit.operator.planner_cases.fixtures import make_history
 
 LOOP = Reason.CRASH_LOOP
+FORKED = {"hook": {"prefork": "Enabled"}}
 LIMIT = Reason.RESTART_LIMIT_EXCEEDED
 OVER_MEMORY = (
     "The node was low on resource: memory. Threshold quantity: 100Mi, available: 40Mi. "
@@ -92,7 +93,7 @@ def test_newer_checkpoint_starts_the_count_again(evidence: str) -> None:
 
 
 def test_save_that_is_seen_after_the_failure_adds_no_restart() -> None:
-    job = FailingJob(with_limit(2)).train(25, 10)
+    job = FailingJob(with_limit(2) | FORKED).train(25, 10)
     job.end_attempt(step=25)
     job.saved.append(CheckpointId(20, 1))
     assert job.restart().crash_until_failed(step=25) == (LIMIT, 2)
@@ -156,7 +157,7 @@ def test_failed_init_containers_count_once_for_all_pods(limit: int, min_seconds:
 
 
 def test_first_restart_is_immediate_and_warm_and_the_last_follows_an_outage_of_30_minutes() -> None:
-    job = FailingJob()
+    job = FailingJob(SCRIPT | FORKED)
     job.crash_until_failed()
     assert job.start_seconds == [1, 11, 71, 371, 971, 1871]
     assert [directive.is_warm for directive in job.directives] == [True, *[False] * 5]

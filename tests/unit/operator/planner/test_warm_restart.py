@@ -14,6 +14,7 @@ from tests.unit.operator.planner.resuming_script import READ, SAVED, Script, at_
 from tests.unit.operator.planner.worlds import SPARE_POD
 
 READY = ForkPoint()
+ENABLED = {"prefork": "Enabled"}
 
 
 def start(script: Script, second_pod: ForkPoint | None = READY) -> Start:
@@ -35,9 +36,14 @@ def crash(script: Script, step: int) -> None:
 
 @pytest.fixture
 def script() -> Script:
-    crashed = Script()
+    crashed = Script(spec={"hook": ENABLED})
     crash(crashed, 95)
     return crashed
+
+
+def test_script_restarts_from_its_beginning_by_default_and_nothing_explains_that() -> None:
+    script = Script().restart()
+    assert script.status.start is None and script.status.failure_history[-1].start is None
 
 
 def test_one_pod_with_an_obstacle_makes_the_restart_cold(script: Script) -> None:
@@ -84,6 +90,7 @@ def test_spare_runs_only_a_direct_command_that_has_shown_its_fork_point(
 ) -> None:
     current = status(launch_mode=LaunchMode.PER_NODE)
     reports = {slot: training_report(slot, fork_point=fork_point) for slot in (0, 1)}
-    plan = planner.plan(world(job(current, command=command, watchdog={"spares": 1}), (*PODS, SPARE_POD), reports))
+    forked = job(current, command=command, watchdog={"spares": 1}, hook=ENABLED)
+    plan = planner.plan(world(forked, (*PODS, SPARE_POD), reports))
     directive = plan.directives[SPARE_POD.uid]
     assert (directive.keeps_warm, directive.per_node) == (keeps_warm, True)
