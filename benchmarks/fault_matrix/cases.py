@@ -29,8 +29,8 @@ from ciuic.protocol.chaos import Chaos
 from ciuic_api.names import AGENT_PYTHON
 from ciuic_api.reasons import Reason
 from ciuic_api.status.problems import JobWarning
-from ciuic_operator.diagnosis.hang_detection import UNATTRIBUTED_TIMEOUT_FACTOR
 from ciuic_operator.model.phase_timeouts import MIN_TIMEOUT_SECONDS
+from ciuic_operator.watchdog.hang_detection import UNATTRIBUTED_TIMEOUT_FACTOR
 from tests.support.cluster import gpu_nodes, jobs
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import localcluster

@@ -15,7 +15,7 @@ from tests.unit.operator.planner_cases.catalog import CASES
 MESSAGE_SOURCES = (
     "operator/ciuic_operator/outputs/alerts",
     "operator/ciuic_operator/model",
-    "operator/ciuic_operator/diagnosis",
+    "operator/ciuic_operator/watchdog",
     "operator/ciuic_operator/planner",
     "cli/ciuic_cli/views",
 )

@@ -3,10 +3,10 @@
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_operator.diagnosis import faults
-from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.recovery import fault_rules
+from ciuic_operator.watchdog import faults
+from ciuic_operator.watchdog.faults import Fault
 
 Patch = pytest.MonkeyPatch
 

@@ -13,8 +13,6 @@ from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, Report, StoreState
 from ciuic_operator import planner
-from ciuic_operator.diagnosis import heartbeats
-from ciuic_operator.diagnosis.heartbeats import PodOutage
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner import JobPhase
@@ -23,6 +21,8 @@ from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, St
 from ciuic_operator.planner.lifecycle import startup, suspension
 from ciuic_operator.planner.lifecycle.directives import build_directives
 from ciuic_operator.planner.recovery import fault_rules, hang, load_fallback
+from ciuic_operator.watchdog import heartbeats
+from ciuic_operator.watchdog.heartbeats import PodOutage
 from tests.sim.mutations import Patch, treat_disconnect_as_failure
 from tests.sim.scenarios import find_violation, generate_scenario
 

@@ -7,8 +7,8 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_operator.diagnosis.hang_detection import UNATTRIBUTED_TIMEOUT_FACTOR
-from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
+from ciuic_operator.watchdog.hang_detection import UNATTRIBUTED_TIMEOUT_FACTOR
+from ciuic_operator.watchdog.heartbeats import UNREACHABLE_SECONDS
 from ciuic_store import retention
 from tests.sim.actions import (
     NEVER,

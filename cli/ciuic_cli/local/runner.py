@@ -35,7 +35,6 @@ from ciuic_api.status.problems import Problem
 from ciuic_api.wire import messages
 from ciuic_api.wire.agent_config import Attachment, StoreConfig
 from ciuic_operator import planner
-from ciuic_operator.diagnosis.faults import find_faults
 from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
 from ciuic_operator.model.status import is_blocked
 from ciuic_operator.model.world import Agent, LocalCommand, Node, Pod, World
@@ -49,6 +48,7 @@ from ciuic_operator.runtime.agent_server.server import AgentServer
 from ciuic_operator.runtime.clock import SteadyClock, system_time
 from ciuic_operator.runtime.errors import NotFound
 from ciuic_operator.runtime.tenant_limits import TenantLimits
+from ciuic_operator.watchdog.faults import find_faults
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.machine import NODE, RunDirectory
 from deepseekjob.errors import ClientError

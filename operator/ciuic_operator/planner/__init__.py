@@ -32,7 +32,7 @@ Where things are
 ----------------
 `lifecycle` has the rules that start, resize, suspend and finish a job, and `recovery` those that react to faults.
 `placement` decides which pods exist and where, `preflight` whether they may train, and `checkpoints` what can be and
-was restored. `reporting` only describes the job. Finding a fault is the task of `ciuic_operator.diagnosis`; the planner
+was restored. `reporting` only describes the job. Finding a fault is the task of `ciuic_operator.watchdog`; the planner
 decides what to do about it.
 """
 

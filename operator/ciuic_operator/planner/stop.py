@@ -48,11 +48,11 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import DrainedPod, Stop, StopCause, WaitKind
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
-from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS
 from ciuic_operator.model.plan import Plan, make_wait_plan
 from ciuic_operator.model.status import join_sentences, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import RECONNECT_SECONDS, Agent, Pod, World
 from ciuic_operator.pods.sizing import GRACE_SECONDS, drain_timeout_seconds, grace_seconds, termination_grace_seconds
+from ciuic_operator.watchdog.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS
 
 from .checkpoints.requests import can_save_before_stop, is_saving_for_stop, saves_on_request
 from .checkpoints.snapshots import (

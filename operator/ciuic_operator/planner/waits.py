@@ -18,7 +18,6 @@ from datetime import timedelta
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State
 from ciuic_api.status.waits import Escalation, Wait, WaitKind
-from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_operator.model.plan import (
     KEEP,
     Detection,
@@ -41,6 +40,7 @@ from ciuic_operator.model.status import (
     update_status,
 )
 from ciuic_operator.model.world import Pod, World
+from ciuic_operator.watchdog.heartbeats import UNREACHABLE_SECONDS
 
 from .checkpoints.snapshots import would_lose_snapshot
 from .placement.node_exclusion import exclude_node

@@ -11,7 +11,7 @@ from ciuic.protocol.chaos import Chaos
 from ciuic_agent.diagnostics import collect
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import Report
-from ciuic_operator.diagnosis import hang_attribution
+from ciuic_operator.watchdog import hang_attribution
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import (
     get_innermost_function,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ciuic.ipc.processes import read_workers
-from ciuic_operator.diagnosis.hang_attribution import Suspect, find_suspect
+from ciuic_operator.watchdog.hang_attribution import Suspect, find_suspect
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import quiesce, request_diagnostics
 from tests.support import WORKLOADS

@@ -15,8 +15,8 @@ import pytest
 
 from ciuic.ipc.progress import Phase
 from ciuic_api.wire.messages import Report
-from ciuic_operator.diagnosis import hang_attribution
 from ciuic_operator.model.phase_timeouts import update_phase_durations
+from ciuic_operator.watchdog import hang_attribution
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import quiesce, request_diagnostics
 from tests.component.agent.programs import SCRIPT

@@ -34,7 +34,7 @@ SOURCES = (
     "agent/ciuic_agent",
     "store/ciuic_store",
     "operator/ciuic_operator/planner",
-    "operator/ciuic_operator/diagnosis",
+    "operator/ciuic_operator/watchdog",
 )
 COMMON = {"nodes": 2, "accelerator": "cpu", "checkpoint": {"path": "s3://ckpt/a"}}
 FINE_TUNING = {"model": {"pretrained": "org/a"}, "data": {"path": "org/a"}, "learningRate": {"peak": 1e-5}}

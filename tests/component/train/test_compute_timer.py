@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ciuic.ipc.progress import ProgressReader
-from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO
+from ciuic_operator.watchdog.stragglers import DETECTION_RATIO
 from ciuic_trainer.metrics.compute_timer import WINDOW_STEPS
 from tests.support.processes.ranks import Attempt, job
 from tests.support.workloads.injections import inject_at_steps

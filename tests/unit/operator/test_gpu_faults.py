@@ -13,12 +13,12 @@ from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import ExcludedNode, ExclusionReason, PhaseDuration
 from ciuic_api.wire.messages import Diagnostics, GpuFault, LogObservation, RankOutput, RankState, Report
 from ciuic_operator import planner
-from ciuic_operator.diagnosis import gpu_faults
 from ciuic_operator.model.phase_timeouts import hash_timing_fields
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import timestamp
 from ciuic_operator.model.world import Job, Node
 from ciuic_operator.planner.placement.node_exclusion import EXCLUSION_SECONDS
+from ciuic_operator.watchdog import gpu_faults
 from tests.support.builders import (
     NOW,
     PODS,

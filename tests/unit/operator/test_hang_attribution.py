@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from ciuic_api.wire.messages import Collective, Stack
-from ciuic_operator.diagnosis.hang_attribution import (
+from ciuic_operator.watchdog.hang_attribution import (
     DOWNLOAD_MODULE,
     RENDEZVOUS_FRAME,
     find_ranks_waiting_for_storage,

@@ -13,7 +13,7 @@ import pytest
 
 from ciuic_agent.diagnostics.collect import select_for_report
 from ciuic_api.wire.messages import Collective, Stack
-from ciuic_operator.diagnosis.hang_attribution import find_suspect
+from ciuic_operator.watchdog.hang_attribution import find_suspect
 
 RANKS = 4
 SEEDS = 25

@@ -1,7 +1,7 @@
 """Tests the attribution of hangs in which ranks wait in sends and receives."""
 
 from ciuic_api.wire.messages import Collective, Stack, Transfer
-from ciuic_operator.diagnosis.hang_attribution import find_suspect
+from ciuic_operator.watchdog.hang_attribution import find_suspect
 
 RECEIVING = ("torch/distributed/distributed_c10d.py:9 recv", "train.py:5 main")
 IN_MODEL = (

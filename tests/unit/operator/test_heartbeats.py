@@ -11,11 +11,11 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure, ObservedCheckpoint
 from ciuic_api.wire.messages import Listener, LogObservation, PeerHealth, Tier, UploadState
 from ciuic_operator import planner
-from ciuic_operator.diagnosis.heartbeats import Partition, find_lost_pods, find_partition_for_stall, get_peer_slots
 from ciuic_operator.model.plan import DeletePod
 from ciuic_operator.model.status import timestamp
 from ciuic_operator.model.world import Node, World
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
+from ciuic_operator.watchdog.heartbeats import Partition, find_lost_pods, find_partition_for_stall, get_peer_slots
 from tests.support.builders import (
     NOW,
     State,

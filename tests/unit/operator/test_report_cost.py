@@ -16,10 +16,10 @@ from ciuic_api.wire import messages
 from ciuic_api.wire.messages import Diagnostics, RankState, Report
 from ciuic_api.wire.pacing import extract_triggers
 from ciuic_operator import planner
-from ciuic_operator.diagnosis.stragglers import detect_straggler
 from ciuic_operator.model.status import timestamp
 from ciuic_operator.model.world import World
 from ciuic_operator.outputs.records.incidents import build_evidence
+from ciuic_operator.watchdog.stragglers import detect_straggler
 from tests.support import builders
 from tests.support.attacks.reports import IDENTITY_FIELDS, REPORT_TYPE, Filler, fill_field, inflate_report, walk_type
 from tests.unit.operator.planner_cases.fixtures import stalled_rank

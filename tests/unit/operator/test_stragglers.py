@@ -8,9 +8,9 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import ReplaceStragglers
 from ciuic_api.status.job import ExclusionReason
 from ciuic_api.wire.messages import RankState
-from ciuic_operator.diagnosis.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS
 from ciuic_operator.model.plan import CreatePod, EmitEvent
 from ciuic_operator.planner.placement.node_exclusion import exclude_node
+from ciuic_operator.watchdog.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS
 from tests.support.builders import PODS, job, status, training_report, world
 from tests.unit.operator.straggler_scenario import Scenario, make_report
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from ciuic_operator import planner
-from ciuic_operator.diagnosis.heartbeats import find_lost_pods
+from ciuic_operator.watchdog.heartbeats import find_lost_pods
 from tests.support.builders import get_warning_text
 from tests.unit.operator.planner_cases.catalog import CASES
 from tests.unit.operator.planner_cases.fixtures import HEALTHY

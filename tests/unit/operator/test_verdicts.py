@@ -10,9 +10,9 @@ from ciuic_api.status.job import ExcludedNode, ExclusionReason, Failure
 from ciuic_api.verdicts import MAX_VERDICTS, Verdict, VerdictPolicy, VerdictRecord, parse_node_record
 from ciuic_api.wire.messages import GpuFault
 from ciuic_operator import planner
-from ciuic_operator.diagnosis.faults import find_gpu_faults
 from ciuic_operator.model.world import Node
 from ciuic_operator.outputs.records.verdicts import MAX_NODES_PER_POD, find_verdicts, select_bad_nodes, update_record
+from ciuic_operator.watchdog.faults import find_gpu_faults
 from tests.support.builders import NOW, PODS, job, pod, quiesced_report, restarting, status, training_report, world
 
 DAY = timedelta(days=1)

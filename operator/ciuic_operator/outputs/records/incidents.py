@@ -12,9 +12,9 @@ from ciuic_api.records import Evidence, Failures, Incident, RankLines
 from ciuic_api.stacks import group_stacks
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import MAX_INSPECTED_PROCESSES, Diagnostics
-from ciuic_operator.diagnosis.faults import INFERRED_REASONS
 from ciuic_operator.model.status import find_warning, parse_time
 from ciuic_operator.model.world import Agent
+from ciuic_operator.watchdog.faults import INFERRED_REASONS
 
 MAX_INCIDENTS = 200
 DETAILED_INCIDENTS = 8

@@ -21,8 +21,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.signatures import Scope, Signature, find_signature
 from ciuic_api.status.job import ExclusionReason, JobStatus
 from ciuic_api.verdicts import MAX_VERDICTS, Verdict, VerdictRecord
-from ciuic_operator.diagnosis.faults import find_gpu_faults
 from ciuic_operator.model.world import Pod, World
+from ciuic_operator.watchdog.faults import find_gpu_faults
 
 MEASURED_EXCLUSIONS = {
     ExclusionReason.POD_LOST: Reason.POD_LOST,

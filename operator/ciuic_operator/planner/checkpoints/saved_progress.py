@@ -9,9 +9,9 @@ from typing import NamedTuple
 from ciuic_api.status.job import Failure, JobStatus, RecoveryAction
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import ScriptCheckpoint
-from ciuic_operator.diagnosis.faults import DISRUPTIONS
 from ciuic_operator.model.status import get_restored_step, update_status
 from ciuic_operator.model.world import World
+from ciuic_operator.watchdog.faults import DISRUPTIONS
 
 from .resume import list_evidence
 

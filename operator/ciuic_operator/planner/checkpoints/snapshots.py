@@ -15,11 +15,11 @@ from ciuic_api.status.job import State
 from ciuic_api.status.waits import Escalation
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import AgentState, Handoff, Report, StopSave, Tier
-from ciuic_operator.diagnosis.faults import describe_unusable_pod
-from ciuic_operator.diagnosis.gpu_faults import describe_failed_gpu
-from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_operator.model.status import find_warning, get_lineage_tip, is_overdue, seconds_since
 from ciuic_operator.model.world import Job, Pod, World, get_run
+from ciuic_operator.watchdog.faults import describe_unusable_pod
+from ciuic_operator.watchdog.gpu_faults import describe_failed_gpu
+from ciuic_operator.watchdog.heartbeats import UNREACHABLE_SECONDS
 
 from .selection import find_complete_snapshots, find_usable_snapshots, get_quarantined, merge_attempts
 

@@ -20,7 +20,6 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CapacityWait, JobStatus, State
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
-from ciuic_operator.diagnosis.faults import CONFIG_REASONS, IMAGE_REASONS, describe_unusable_pod, find_faults
 from ciuic_operator.model.plan import (
     Plan,
     PromoteSpare,
@@ -44,6 +43,7 @@ from ciuic_operator.model.world import RECONNECT_SECONDS, Job, Pod, World
 from ciuic_operator.planner.placement.spares import list_warm_spares
 from ciuic_operator.planner.recovery.drain import can_save_checkpoint
 from ciuic_operator.planner.stop import Obstacle, StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
+from ciuic_operator.watchdog.faults import CONFIG_REASONS, IMAGE_REASONS, describe_unusable_pod, find_faults
 
 RETRY_BACKOFF_SECONDS = (30.0, 600.0)
 QUOTA_TIMEOUT_SECONDS = 30.0

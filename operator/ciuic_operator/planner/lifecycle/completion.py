@@ -10,9 +10,6 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import State, Success
 from ciuic_api.status.waits import StopCause, WaitKind
-from ciuic_operator.diagnosis.faults import Fault, find_faults
-from ciuic_operator.diagnosis.hang_detection import find_stall
-from ciuic_operator.diagnosis.heartbeats import find_unreachable_pods
 from ciuic_operator.model.plan import (
     Action,
     DeleteJob,
@@ -40,6 +37,9 @@ from ciuic_operator.planner.checkpoints.resume import describe_finished_run, lis
 from ciuic_operator.planner.checkpoints.selection import get_committed_step, merge_attempts
 from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
+from ciuic_operator.watchdog.faults import Fault, find_faults
+from ciuic_operator.watchdog.hang_detection import find_stall
+from ciuic_operator.watchdog.heartbeats import find_unreachable_pods
 
 from . import last_upload
 

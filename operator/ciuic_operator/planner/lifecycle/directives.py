@@ -27,8 +27,6 @@ from ciuic_api.wire.messages import (
     Restore,
     RetentionPolicy,
 )
-from ciuic_operator.diagnosis.heartbeats import get_peer_offsets
-from ciuic_operator.diagnosis.log_rules import get_active_rules
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import World, get_counting_origin, get_run
 from ciuic_operator.planner.checkpoints.requests import (
@@ -57,6 +55,8 @@ from ciuic_operator.planner.stop import (
     rank_grace_seconds,
     requested_save_seconds,
 )
+from ciuic_operator.watchdog.heartbeats import get_peer_offsets
+from ciuic_operator.watchdog.log_rules import get_active_rules
 
 
 def build_directives(world: World, status: JobStatus) -> dict[str, Directive]:

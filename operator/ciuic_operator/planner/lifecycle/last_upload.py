@@ -10,11 +10,11 @@ A pod that succeeds before the others is recorded in `status.internal.finishedSl
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_api.wire.messages import AgentState, Publication, Report
-from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS, find_lost_pods, is_silent
 from ciuic_operator.model.status import seconds_since, update_status
 from ciuic_operator.model.world import Agent, Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS
 from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS
+from ciuic_operator.watchdog.heartbeats import UNREACHABLE_SECONDS, find_lost_pods, is_silent
 
 
 def have_ranks_succeeded(world: World) -> bool:

@@ -16,18 +16,18 @@ from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import AgentState
 from ciuic_api.wire.pacing import is_steady
-from ciuic_operator.diagnosis.hang_detection import (
-    EARLY_CHECK_SECONDS,
-    LAUNCHED_STATES,
-    may_still_be_stalled,
-    seconds_until_stall,
-)
-from ciuic_operator.diagnosis.heartbeats import find_disconnected_pods, seconds_until_timeout
 from ciuic_operator.model.plan import Plan, clear_stall, keep_state, make_plan, make_wait_plan
 from ciuic_operator.model.status import get_restored_step, seconds_since, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.requests import get_pending_request
 from ciuic_operator.planner.checkpoints.snapshots import STALE_SECONDS
+from ciuic_operator.watchdog.hang_detection import (
+    EARLY_CHECK_SECONDS,
+    LAUNCHED_STATES,
+    may_still_be_stalled,
+    seconds_until_stall,
+)
+from ciuic_operator.watchdog.heartbeats import find_disconnected_pods, seconds_until_timeout
 
 from .completion import get_remaining_seconds
 

@@ -11,12 +11,12 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import INACTIVE_STATES, MAX_SIGNALED_NODES, ExcludedNode, ExclusionReason, JobStatus, State
 from ciuic_api.status.problems import MAX_FINDINGS
-from ciuic_operator.diagnosis.faults import EVICTIONS, describe_unusable_pod
 from ciuic_operator.model.node_signals import Response, Signal
 from ciuic_operator.model.plan import Notice
 from ciuic_operator.model.status import parse_time, timestamp, update_status
 from ciuic_operator.model.world import Node, Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import is_pod_unhealthy
+from ciuic_operator.watchdog.faults import EVICTIONS, describe_unusable_pod
 
 from .node_exclusion import EXCLUSION_SECONDS
 

@@ -17,14 +17,14 @@ from ciuic_api.status.job import (
     ExclusionReason,
     JobStatus,
 )
-from ciuic_operator.diagnosis.faults import (
+from ciuic_operator.model.status import parse_time, seconds_since, timestamp, update_status
+from ciuic_operator.model.world import Pod, World
+from ciuic_operator.watchdog.faults import (
     Fault,
     describe_preflight_failure,
     describe_unusable_pod,
 )
-from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods, find_unreachable_pods
-from ciuic_operator.model.status import parse_time, seconds_since, timestamp, update_status
-from ciuic_operator.model.world import Pod, World
+from ciuic_operator.watchdog.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods, find_unreachable_pods
 
 RECENT_SECONDS = 3600
 """Older failures are not held against a node."""

@@ -10,20 +10,6 @@ from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import ExclusionReason
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
-from ciuic_operator.diagnosis.faults import Fault
-from ciuic_operator.diagnosis.heartbeats import (
-    FIRST_CONNECT_TIMEOUT_SECONDS,
-    UNREACHABLE_SECONDS,
-    disconnected_seconds,
-    find_unreachable_pods,
-)
-from ciuic_operator.diagnosis.pending_pods import (
-    ACTION_REQUIRED_REASONS,
-    REASON_PRIORITY,
-    explain_pending_pod,
-    find_rejection_remedy,
-    is_stranded,
-)
 from ciuic_operator.model.plan import (
     Action,
     CreatePod,
@@ -51,6 +37,20 @@ from ciuic_operator.planner.stop import (
     StopResult,
     assess_checkpoint,
     wait_for_checkpoint,
+)
+from ciuic_operator.watchdog.faults import Fault
+from ciuic_operator.watchdog.heartbeats import (
+    FIRST_CONNECT_TIMEOUT_SECONDS,
+    UNREACHABLE_SECONDS,
+    disconnected_seconds,
+    find_unreachable_pods,
+)
+from ciuic_operator.watchdog.pending_pods import (
+    ACTION_REQUIRED_REASONS,
+    REASON_PRIORITY,
+    explain_pending_pod,
+    find_rejection_remedy,
+    is_stranded,
 )
 
 from .flagged_nodes import keep_pods_without_destination

@@ -20,7 +20,6 @@ from ciuic_api.schedulers.adapter import AnyScheduler, Group, Json
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import TERMINAL
 from ciuic_api.status.waits import WaitKind
-from ciuic_operator.diagnosis.heartbeats import is_silent
 from ciuic_operator.model.memoization import cache_per_instance
 from ciuic_operator.model.plan import (
     Action,
@@ -35,6 +34,7 @@ from ciuic_operator.model.revision import list_outdated_fields
 from ciuic_operator.model.status import join_sentences, update_status
 from ciuic_operator.model.world import Job, Pod, World
 from ciuic_operator.pods.builder import build_common_pod
+from ciuic_operator.watchdog.heartbeats import is_silent
 
 from .pods import get_termination_deadline
 

@@ -14,8 +14,6 @@ from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import INACTIVE_STATES, ExclusionReason, JobStatus, State
-from ciuic_operator.diagnosis.faults import describe_unusable_pod
-from ciuic_operator.diagnosis.pending_pods import ACTION_REQUIRED_REASONS, explain_pending_pod
 from ciuic_operator.model.node_signals import Signal
 from ciuic_operator.model.plan import (
     KEEP,
@@ -35,6 +33,8 @@ from ciuic_operator.model.status import find_warning, join_sentences, update_sta
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.snapshots import list_pods_to_move
 from ciuic_operator.pods.sizing import GRACE_SECONDS, assume_upload_seconds
+from ciuic_operator.watchdog.faults import describe_unusable_pod
+from ciuic_operator.watchdog.pending_pods import ACTION_REQUIRED_REASONS, explain_pending_pod
 
 from .flagged_nodes import is_flagged, must_stay
 from .node_exclusion import list_recent_exclusions

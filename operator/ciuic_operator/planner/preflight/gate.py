@@ -29,8 +29,6 @@ from ciuic_api.wire.preflight import (
     Severity,
     apply_mode,
 )
-from ciuic_operator.diagnosis.faults import Fault, describe_preflight_failure, find_gpu_faults
-from ciuic_operator.diagnosis.heartbeats import UNREACHABLE_SECONDS
 from ciuic_operator.model.plan import (
     Notice,
     Plan,
@@ -53,6 +51,8 @@ from ciuic_operator.planner.placement.pods import pod_age_seconds
 from ciuic_operator.planner.recovery.failure_policy import repair_hardware
 from ciuic_operator.planner.recovery.repairs import is_on_every_node
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, wait_for_checkpoint
+from ciuic_operator.watchdog.faults import Fault, describe_preflight_failure, find_gpu_faults
+from ciuic_operator.watchdog.heartbeats import UNREACHABLE_SECONDS
 
 from .benchmark import BenchmarkProgress, evaluate_benchmark
 from .facts import compare_facts, compare_ports, describe_pods

@@ -15,11 +15,11 @@ from ciuic_api.spec.watchdog import Detector, DivergenceAction
 from ciuic_api.status.job import JobStatus, PendingRollback
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import Rollback
-from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan
 from ciuic_operator.model.status import find_warning, list_failures_since_start, update_status
 from ciuic_operator.model.world import World, get_counting_origin, get_run
 from ciuic_operator.planner.checkpoints.selection import find_automatic_saves, find_usable_snapshots, merge_attempts
+from ciuic_operator.watchdog.faults import Fault
 
 from .failure_history import ROLLBACKS_ALLOWED
 from .failure_policy import fail_without_retry, restart_or_fail

@@ -13,7 +13,6 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import DrainedPod, StopCause, WaitKind
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
-from ciuic_operator.diagnosis.faults import Fault, classify_pod_fault, find_faults, received_sigterm
 from ciuic_operator.model.plan import DeletePod, Plan, build_problem, make_plan, make_wait_plan
 from ciuic_operator.model.status import seconds_since
 from ciuic_operator.model.world import Pod, World
@@ -41,6 +40,7 @@ from ciuic_operator.planner.stop import (
     rank_grace_seconds,
     wait_for_checkpoint,
 )
+from ciuic_operator.watchdog.faults import Fault, classify_pod_fault, find_faults, received_sigterm
 
 from .failure_policy import restart_or_fail
 

@@ -9,12 +9,12 @@ from datetime import timedelta
 from ciuic_api.reasons import HARDWARE_REASONS, Reason
 from ciuic_api.status.goodput import Stages
 from ciuic_api.status.job import RECENT_FAILURES, Failure, JobStatus, RecoveryAction
-from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.goodput import format_timestamp
 from ciuic_operator.model.plan import build_problem
 from ciuic_operator.model.status import timestamp, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.saved_progress import list_failures_without_progress, measure_progress
+from ciuic_operator.watchdog.faults import Fault
 
 ROLLBACKS_ALLOWED = 2
 OLD_CAUSE_CHARACTERS = 300

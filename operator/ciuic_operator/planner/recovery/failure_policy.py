@@ -25,8 +25,6 @@ from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.job import JobStatus, RecoveryAction, State
 from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, MISSING_COMMAND, USAGE_ERROR, Tier
-from ciuic_operator.diagnosis.faults import Fault, find_faults
-from ciuic_operator.diagnosis.pending_pods import explain_pending_pod
 from ciuic_operator.model.plan import Plan, fail_job, keep_state, make_plan, next_attempt
 from ciuic_operator.model.status import (
     join_sentences,
@@ -41,6 +39,8 @@ from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.checkpoints.saved_progress import list_failures_without_progress
 from ciuic_operator.planner.placement.node_exclusion import RECENT_SECONDS, decide_exclusion, lift_trial_exclusion
 from ciuic_operator.planner.stop import assess_checkpoint
+from ciuic_operator.watchdog.faults import Fault, find_faults
+from ciuic_operator.watchdog.pending_pods import explain_pending_pod
 
 from . import load_fallback, local_restarts, repairs
 from .failure_history import count_failure, count_restart, list_counted_failures, record_failure

@@ -21,16 +21,6 @@ from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction
 from ciuic_api.status.job import State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import Launch
-from ciuic_operator.diagnosis.faults import DISRUPTIONS, Fault, classify_pod_fault, find_faults, find_gpu_faults
-from ciuic_operator.diagnosis.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
-from ciuic_operator.diagnosis.log_rules import LogMatch, find_matches, find_missing_lines, requires_action
-from ciuic_operator.diagnosis.root_cause import (
-    MISSED_HEARTBEAT_SECONDS,
-    blame_peer,
-    find_root_cause,
-    is_root_cause_pending,
-    make_lost_pod_fault,
-)
 from ciuic_operator.model.plan import (
     Plan,
     build_problem,
@@ -44,6 +34,16 @@ from ciuic_operator.model.status import join_sentences, update_last_failure, upd
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.checkpoints.resume import find_disagreement, list_evidence
 from ciuic_operator.planner.placement.node_exclusion import decide_exclusion
+from ciuic_operator.watchdog.faults import DISRUPTIONS, Fault, classify_pod_fault, find_faults, find_gpu_faults
+from ciuic_operator.watchdog.heartbeats import SUSPECT_AFTER_SECONDS, find_lost_pods
+from ciuic_operator.watchdog.log_rules import LogMatch, find_matches, find_missing_lines, requires_action
+from ciuic_operator.watchdog.root_cause import (
+    MISSED_HEARTBEAT_SECONDS,
+    blame_peer,
+    find_root_cause,
+    is_root_cause_pending,
+    make_lost_pod_fault,
+)
 
 from .failure_history import count_failure
 from .failure_policy import enforce_restart_limit, fail_without_retry, restart_or_fail

@@ -16,18 +16,6 @@ from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import Diagnostics, Stack
-from ciuic_operator.diagnosis import gpu_faults, gpu_usage, hang_attribution
-from ciuic_operator.diagnosis.faults import Fault, find_gpu_faults
-from ciuic_operator.diagnosis.hang_detection import (
-    Stall,
-    StallAssessment,
-    assess_stall,
-    describe_ended_rank,
-    find_stall,
-    find_stalled_command,
-    has_passed_short_limit,
-)
-from ciuic_operator.diagnosis.heartbeats import find_partition_for_stall
 from ciuic_operator.model.plan import Notice, Plan, make_wait_plan, set_warning
 from ciuic_operator.model.status import (
     find_warning,
@@ -37,6 +25,18 @@ from ciuic_operator.model.status import (
     update_status,
 )
 from ciuic_operator.model.world import World
+from ciuic_operator.watchdog import gpu_faults, gpu_usage, hang_attribution
+from ciuic_operator.watchdog.faults import Fault, find_gpu_faults
+from ciuic_operator.watchdog.hang_detection import (
+    Stall,
+    StallAssessment,
+    assess_stall,
+    describe_ended_rank,
+    find_stall,
+    find_stalled_command,
+    has_passed_short_limit,
+)
+from ciuic_operator.watchdog.heartbeats import find_partition_for_stall
 
 from .failure_policy import restart_or_fail
 

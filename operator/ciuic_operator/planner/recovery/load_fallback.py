@@ -11,7 +11,6 @@ from ciuic_api.status.job import JobStatus, ObservedCheckpoint, Quarantined
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import PinOrders
-from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.plan import KEEP, Detection, Notice
 from ciuic_operator.model.status import find_warning, join_sentences, update_status
 from ciuic_operator.model.world import World
@@ -23,6 +22,7 @@ from ciuic_operator.planner.checkpoints.selection import (
     get_rejected_automatic_saves,
     select_checkpoint,
 )
+from ciuic_operator.watchdog.faults import Fault
 
 
 def pass_over(world: World, status: JobStatus, fault: Fault) -> JobStatus:

@@ -13,10 +13,10 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import AgentState, CheckpointUse
-from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.plan import Notice, Plan, fail_job, keep_state, make_wait_plan, set_warning
 from ciuic_operator.model.status import find_warning
 from ciuic_operator.model.world import Job, LocalCommand, World
+from ciuic_operator.watchdog.faults import Fault
 
 from .failure_history import record_failure
 

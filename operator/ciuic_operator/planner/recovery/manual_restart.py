@@ -3,12 +3,12 @@
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, PendingRollback
 from ciuic_api.status.waits import StopCause
-from ciuic_operator.diagnosis.faults import Fault, find_faults
-from ciuic_operator.diagnosis.hang_detection import find_stall
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import find_warning, join_sentences, update_status
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
+from ciuic_operator.watchdog.faults import Fault, find_faults
+from ciuic_operator.watchdog.hang_detection import find_stall
 
 from .failure_policy import restart_or_fail
 

@@ -15,11 +15,11 @@ from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.validation import outlives_pod
 from ciuic_api.status.job import JobStatus, Repair, RepairAction
 from ciuic_api.status.waits import WaitKind
-from ciuic_operator.diagnosis.faults import Fault, find_faults, find_gpu_faults
 from ciuic_operator.model.plan import Plan, make_wait_plan
 from ciuic_operator.model.status import has_signs_of_training, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import Job, Pod, World
 from ciuic_operator.planner.placement.pods import replace_idle_pods
+from ciuic_operator.watchdog.faults import Fault, find_faults, find_gpu_faults
 
 REPAIR_SECONDS = 3600
 """A repair is forgotten after this time. It can then be tried again."""

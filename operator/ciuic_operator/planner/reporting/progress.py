@@ -28,8 +28,6 @@ from ciuic_api.status.resume import COMMAND_MAX, RestartPreview, ResumeOutcome
 from ciuic_api.training.snapshot_layout import MAX_SAVE_INTERVAL_SECONDS
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineage
 from ciuic_api.wire.messages import Metrics, Report, Tier
-from ciuic_operator.diagnosis.faults import INFERRED_REASONS
-from ciuic_operator.diagnosis.stragglers import detect_straggler
 from ciuic_operator.model.phase_timeouts import (
     hash_timing_fields,
     shrink_step_duration,
@@ -63,6 +61,8 @@ from ciuic_operator.planner.placement.flagged_nodes import refresh_exclusions
 from ciuic_operator.planner.placement.node_exclusion import update_straggler_exclusions
 from ciuic_operator.planner.recovery.hang import select_diagnostics_uri
 from ciuic_operator.planner.recovery.manual_restart import accept_restart_request
+from ciuic_operator.watchdog.faults import INFERRED_REASONS
+from ciuic_operator.watchdog.stragglers import detect_straggler
 
 MAX_METRIC_VALUE = 1e15
 WORD_MAX = 256

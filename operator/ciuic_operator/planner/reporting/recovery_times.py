@@ -8,8 +8,6 @@ from ciuic_api.status.goodput import STAGES, Goodput, Stages
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, State
 from ciuic_api.status.resume import CONTINUED
 from ciuic_api.wire.messages import LOADING_PHASES, AgentState, Report, Tier
-from ciuic_operator.diagnosis.faults import INFERRED_REASONS
-from ciuic_operator.diagnosis.hang_detection import LAUNCHED_STATES
 from ciuic_operator.model import goodput
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import (
@@ -21,6 +19,8 @@ from ciuic_operator.model.status import (
 )
 from ciuic_operator.model.world import World, find_completed_step, get_counting_origin
 from ciuic_operator.planner.checkpoints.selection import select_tier
+from ciuic_operator.watchdog.faults import INFERRED_REASONS
+from ciuic_operator.watchdog.hang_detection import LAUNCHED_STATES
 
 
 def update_accounting(world: World, plan: Plan) -> Plan:

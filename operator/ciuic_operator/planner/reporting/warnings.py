@@ -27,15 +27,6 @@ from ciuic_api.status.job import TERMINAL, Failure, JobStatus, KnownScript, Stat
 from ciuic_api.status.problems import MAX_FINDINGS, SPEC_NOT_APPLIED
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import PodWarning, WarningReason
-from ciuic_operator.diagnosis.gpu_faults import describe_degraded_gpu, describe_failed_gpu, describe_unresponsive_driver
-from ciuic_operator.diagnosis.heartbeats import (
-    RECONNECT_GRACE_SECONDS,
-    UNREACHABLE_SECONDS,
-    find_disconnected_pods,
-    find_partition,
-)
-from ciuic_operator.diagnosis.log_rules import find_matches, find_missing_lines, requires_action
-from ciuic_operator.diagnosis.stragglers import describe_straggler
 from ciuic_operator.model.plan import KEEP, Detection, EmitEvent, Notice, Plan, set_warning
 from ciuic_operator.model.status import find_warning, join_sentences, update_status
 from ciuic_operator.model.world import World
@@ -49,6 +40,15 @@ from ciuic_operator.planner.preflight.gate import check_preflight
 from ciuic_operator.planner.recovery import divergence
 from ciuic_operator.planner.recovery.load_fallback import check_abandoned_resumes
 from ciuic_operator.planner.waits import check_stuck_pods
+from ciuic_operator.watchdog.gpu_faults import describe_degraded_gpu, describe_failed_gpu, describe_unresponsive_driver
+from ciuic_operator.watchdog.heartbeats import (
+    RECONNECT_GRACE_SECONDS,
+    UNREACHABLE_SECONDS,
+    find_disconnected_pods,
+    find_partition,
+)
+from ciuic_operator.watchdog.log_rules import find_matches, find_missing_lines, requires_action
+from ciuic_operator.watchdog.stragglers import describe_straggler
 
 from .checkpoint_risks import (
     check_automatic_saves,

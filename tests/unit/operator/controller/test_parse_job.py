@@ -7,7 +7,7 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.restart_request import RestartOptions
 from ciuic_operator.controller.parse_job import parse
-from ciuic_operator.diagnosis.log_rules import get_active_rules
+from ciuic_operator.watchdog.log_rules import get_active_rules
 from tests.component.operator.job_bodies import body
 
 ANNOTATION = "ciuic.io/checkpoint-path"

@@ -15,9 +15,9 @@ from ciuic_api.status.job import (
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import GpuFault, RankState, Report, RestoreFailure, Rollback, Tier, UploadState
 from ciuic_operator import planner
-from ciuic_operator.diagnosis.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS
 from ciuic_operator.model.plan import DeleteJob, Plan
 from ciuic_operator.model.world import Node, World
+from ciuic_operator.watchdog.heartbeats import FIRST_CONNECT_TIMEOUT_SECONDS, UNREACHABLE_SECONDS
 from tests.support.builders import (
     PODS,
     JobStatus,

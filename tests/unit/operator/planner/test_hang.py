@@ -11,13 +11,13 @@ from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import Failure, JobStatus, State
 from ciuic_api.wire.messages import Diagnostics, GpuFault, PeerHealth, PhaseTime, RankState, Report, Stack
-from ciuic_operator.diagnosis.heartbeats import get_peer_slots
 from ciuic_operator.model.phase_timeouts import hash_timing_fields
 from ciuic_operator.model.plan import EmitEvent, Plan
 from ciuic_operator.model.status import find_warning
 from ciuic_operator.model.world import Node, World
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
+from ciuic_operator.watchdog.heartbeats import get_peer_slots
 from tests.support.builders import PODS, job, pod, status, training_report, world
 from tests.unit.operator.planner.worlds import DURATIONS, diagnostics_requested, learned
 from tests.unit.operator.planner_cases.fixtures import disconnect_agent

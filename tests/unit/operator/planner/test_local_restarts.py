@@ -12,7 +12,6 @@ from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.job import State
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, CheckpointUse, RankState, ScriptCheckpoint
-from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.status import find_warning, update_status
 from ciuic_operator.model.world import LocalCommand, World
 from ciuic_operator.planner.recovery.failure_policy import may_release_pods, restart_or_fail
@@ -23,6 +22,7 @@ from ciuic_operator.planner.recovery.local_restarts import (
     find_protection,
     refuse_start_without_checkpoint,
 )
+from ciuic_operator.watchdog.faults import Fault
 from tests.support import builders
 
 CRASH = Fault(reason=Reason.RANK_KILLED, slot=0, rank=0, cause="Killed.", exit_code=-9)

@@ -8,10 +8,10 @@ from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExcludedNode, ExclusionReason
 from ciuic_api.wire.messages import GpuFault
-from ciuic_operator.diagnosis.faults import Fault
 from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
 from ciuic_operator.model.world import World
 from ciuic_operator.planner.placement.node_exclusion import EXCLUSION_SECONDS, UNSCHEDULABLE_SECONDS, decide_exclusion
+from ciuic_operator.watchdog.faults import Fault
 from tests.support.builders import (
     NOW,
     PODS,

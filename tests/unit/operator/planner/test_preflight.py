@@ -12,13 +12,13 @@ from ciuic_api.status.job import JobStatus
 from ciuic_api.status.preflight import PreflightStatus
 from ciuic_api.wire.messages import GpuFault
 from ciuic_api.wire.preflight import BenchmarkResult, Interface, Preflight, PreflightProblem, Probe
-from ciuic_operator.diagnosis.faults import find_gpu_faults
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.planner import plan
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.planner.preflight.gate import _check_selection
 from ciuic_operator.planner.preflight.interfaces import NetworkSelection, select_interface
+from ciuic_operator.watchdog.faults import find_gpu_faults
 from tests.support.builders import get_warning_text, pod, quiesced_report, world
 from tests.unit.operator.planner.worlds import build_world
 

@@ -13,9 +13,9 @@ from ciuic_api.status.job import Failure, Quarantined, RestartCounts
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import LogObservation, PeerHealth, Report, Tier
 from ciuic_api.wire.preflight import PreflightProblem
-from ciuic_operator.diagnosis.log_rules import get_active_rules
 from ciuic_operator.model.plan import CreatePod, DeletePod, EmitEvent, Plan
 from ciuic_operator.model.world import Node, Pod, World
+from ciuic_operator.watchdog.log_rules import get_active_rules
 from tests.support.builders import (
     NOW,
     PODS,
