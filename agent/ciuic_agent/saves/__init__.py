@@ -9,10 +9,10 @@ the entry point, and a save passes through the other modules in this order:
 
 Updates store the other changes between two saves, and the directories as the last process has left them.
 
-After a restart, `preparation.py` continues:
+After a restart, `restore.py` continues:
 
 4. `plan.py` finds each file of the selected checkpoint, and `confinement.py` checks where it may be written.
-5. `restore.py` writes what is missing, and changes the files that `file_policy.py` selects. `ownership.py` has the
+5. `directories.py` writes what is missing, and changes the files that `file_policy.py` selects. `ownership.py` has the
    evidence for that.
 6. `resume.py` reports whether the script has loaded it.
 

@@ -18,8 +18,8 @@ from ciuic_agent.ranks.unprotected_saves import UnprotectedSaves
 from ciuic_agent.saves.coordinator import SILENCE_SECONDS, Assignment, Coordinator, Orders, Proposal, WatcherEndpoint
 from ciuic_agent.saves.disk import MAX_FILES, is_awaited
 from ciuic_agent.saves.plan import RangeServer
-from ciuic_agent.saves.preparation import Preparation
 from ciuic_agent.saves.processes import ProcessObserver
+from ciuic_agent.saves.restore import JointRestore
 from ciuic_agent.saves.resume import ResumeObserver
 from ciuic_agent.saves.rules import UNKNOWN_VOLUME, Offer, View
 from ciuic_agent.saves.watcher import LARGE_MIRROR_BYTES, Watcher
@@ -96,25 +96,25 @@ class Attempt:
     def __init__(
         self,
         config: AgentConfig,
-        preparation: Preparation,
+        restore: JointRestore,
         group: PodGroup,
         *,
         has_automatic_save: Callable[[int], bool],
         expects_peers: Callable[[], bool],
         on_work: Callable[[], None],
     ) -> None:
-        directive = preparation.directive
-        plan = preparation.plan
-        automatic = preparation.automatic
-        disk = preparation.disk
+        directive = restore.directive
+        plan = restore.plan
+        automatic = restore.automatic
+        disk = restore.disk
         self._config = config
-        self.preparation = preparation
+        self.restore = restore
         self._disk = disk
         self._group = group
         self._on_work = on_work
         self._expects_peers = expects_peers
-        self.watcher = watcher = Watcher(config, directive, disk, preparation.staging, plan)
-        self._is_withdrawn = preparation.outcome is not None and preparation.outcome.is_withdrawn
+        self.watcher = watcher = Watcher(config, directive, disk, restore.staging, plan)
+        self._is_withdrawn = restore.outcome is not None and restore.outcome.is_withdrawn
         self._own = plan if plan and plan.checkpoint else None
         self._loaded = automatic.build_on(self._own) if automatic else self._own
         self._resume = ResumeObserver(self._loaded, directive.slot * config.ranks_per_node) if self._loaded else None
@@ -178,7 +178,7 @@ class Attempt:
             self.watcher.heard_at = time.monotonic()
             # In this order, either this thread or the one of `complete_restore` clears the fact.
             Fact.PENDING_AUTOMATIC_SAVE.record(directory)
-            if not self.preparation.is_fetching:
+            if not self.restore.is_fetching:
                 Fact.PENDING_AUTOMATIC_SAVE.clear(directory)
             self._watching.start()
             if self._coordinator is not None:
@@ -187,7 +187,7 @@ class Attempt:
                 Worker("next batches", self._read_next_batches).start()
             if self.ranges is not None:
                 Worker("restored files", lambda: self._serve_ranges(directory)).start()
-            if self.preparation.deferred:
+            if self.restore.deferred:
                 Fact.PENDING_OWN_SAVE.record(directory)
             if self._disk.journal.unfetched:
                 Worker("older saves", lambda: self._fetch_unfetched(directory)).start()
@@ -203,10 +203,10 @@ class Attempt:
         resume = self._resume
         return Briefing(
             config.job_uid,
-            automatic_resume=self.preparation.directive.automatic_resume,
-            must_resume=self.preparation.directive.must_resume,
+            automatic_resume=self.restore.directive.automatic_resume,
+            must_resume=self.restore.directive.must_resume,
             program_checksum=config.program_checksum,
-            marks=self.preparation.marks,
+            marks=self.restore.marks,
             step=loaded.part.checkpoint.step if loaded else 0,
             stages=loaded.stages if loaded else (),
             digests=resume.digests if resume else (),
@@ -216,7 +216,7 @@ class Attempt:
             workspace=config.working_directory or "",
             persistent_paths=config.persistent_paths,
             project=config.project,
-            pending_directories=own.list_checkpoint_paths() if own and self.preparation.deferred else (),
+            pending_directories=own.list_checkpoint_paths() if own and self.restore.deferred else (),
         )
 
     def handle_ranks_exited(self, ending: Ending) -> None:
@@ -229,8 +229,8 @@ class Attempt:
 
     def complete_restore(self) -> None:
         """Fetch the files of an automatic save while the ranks initialize. They wait for the fact to be cleared."""
-        if self.preparation.is_fetching:
-            self.preparation.fetch_automatic_save()
+        if self.restore.is_fetching:
+            self.restore.fetch_automatic_save()
             if self._directory is not None:
                 Fact.PENDING_AUTOMATIC_SAVE.clear(self._directory)
 
@@ -360,7 +360,7 @@ class Attempt:
     def _read_next_batches(self) -> None:
         """This has its own thread, because a restart must not wait for the store."""
         assert self._resume is not None and self._loaded is not None
-        self._resume.next_batches = self.preparation.read_next_batches(self._loaded.part)
+        self._resume.next_batches = self.restore.read_next_batches(self._loaded.part)
 
     def _serve_ranges(self, directory: Path) -> None:
         assert self.ranges is not None
@@ -379,7 +379,7 @@ class Attempt:
         while self.is_loading and not Fact.NEEDS_OWN_SAVE.read(directory):
             time.sleep(REQUEST_POLL_SECONDS)
         with suppress(TransferCanceledError):
-            self._fetch(self.preparation.deferred, directory)
+            self._fetch(self.restore.deferred, directory)
             Fact.PENDING_OWN_SAVE.clear(directory)
             with self._disk.access():
                 older = sorted(self._disk.journal.unfetched)
@@ -391,12 +391,12 @@ class Attempt:
         unfetched = self._disk.journal.unfetched
         while not self.is_final and (paths := [path for path in paths if path in unfetched]):
             try:
-                fetched = self.preparation.preparer.fetch(paths)
+                fetched = self.restore.preparer.fetch(paths)
                 with self._disk.access():
                     for path, temporary in fetched.items():
                         if not self.is_final and path in unfetched and is_awaited(path):
-                            self.preparation.preparer.put_in_place(temporary, path)
-                            self.preparation.preparer.restore_directory_times([Path(path).parent])
+                            self.restore.preparer.put_in_place(temporary, path)
+                            self.restore.preparer.restore_directory_times([Path(path).parent])
                         temporary.unlink(missing_ok=True)
                 return
             except StoreUnreachableError:  # The uploader reports outages, and training must not wait for their end.
@@ -475,7 +475,7 @@ class Attempt:
         """Say what is not protected."""
         config = self._config
         watcher = self.watcher
-        findings = list(self.preparation.findings)
+        findings = list(self.restore.findings)
         # Silence alone proves nothing, because another pod may take any time to restore its files.
         has_failed_call = self._coordinator is not None and bool(self._group.unreachable)
         is_collecting = watcher.ending is None and not watcher.orders.is_final
@@ -514,13 +514,13 @@ class Attempt:
             name = watcher.unlimited_save.replace("#", "*")
             cause = f"checkpoint.keep does not limit the files {name}, because they are not declared as checkpoints."
             findings.append(Finding(cause, "If they are, name them in checkpoint.pattern."))
-        if (outcome := self.preparation.outcome) is not None and outcome.obstacles:
+        if (outcome := self.restore.outcome) is not None and outcome.obstacles:
             cause = (
                 f"The checkpoint has not replaced {name_files(outcome.obstacles)}, which the job is not known to have"
                 " written. The script finds that file instead."
             )
             findings.append(Finding(cause, "To use the checkpoint, move the file away and restart the job."))
-        if missing := self.preparation.preparer.missing:
+        if missing := self.restore.preparer.missing:
             cause = f"The checkpoint was restored without {name_files(missing)}, which no pod and no store has intact."
             findings.append(Finding(cause, "If the script needs these files, restart it from an older checkpoint."))
         return findings

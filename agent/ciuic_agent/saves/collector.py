@@ -73,9 +73,9 @@ class Collector:
         self._storage = storage
         self._requester = requester
         self._on_saved = on_saved
-        self._preparation = attempt.preparation
+        self._restore = attempt.restore
         self._watcher = attempt.watcher
-        restored = self._preparation.automatic
+        restored = self._restore.automatic
         self._restored_step = restored.part.checkpoint.step if restored else -1
         self._has_restored_files = restored is not None
         self._steps: list[int] = []
@@ -98,7 +98,7 @@ class Collector:
         states = [record.saver for record in read_savers(self._directory)]
         saves = {state.automatic.step: state.automatic for state in states if state.automatic}  # All ranks report each.
         new_steps = sorted(saves.keys() - self._steps)
-        is_fetching = self._preparation.is_fetching
+        is_fetching = self._restore.is_fetching
         if self._has_restored_files and not is_fetching and (new_steps or has_exited or self._has_loaded()):
             self._storage.delete(RESTORED_DIR)
             self._has_restored_files = False
@@ -124,7 +124,7 @@ class Collector:
         """
         activity = self._watcher.activity
         stored = self._watcher.orders.stored
-        own = self._preparation.staging.parts
+        own = self._restore.staging.parts
         has_finished = bool(activity.stages) and not activity.is_stage_running and not self._has_restored_files
         safe_step = stored.step if stored is not None and has_finished else -1
         tiers = self._storage.get_all_tiers(self._watcher.slot)
@@ -141,9 +141,7 @@ class Collector:
             return RAY_ON_SEVERAL_PODS
         if self._storage.uploading in list_snapshots(self._storage.get_tiers(self._watcher.slot))[1:]:
             return None  # A save would replace the part that is being uploaded.
-        return self._storage.choose_incoming_dir(
-            max(0, sum(estimates)), has_own_save=self._preparation.staging.has_saved
-        )
+        return self._storage.choose_incoming_dir(max(0, sum(estimates)), has_own_save=self._restore.staging.has_saved)
 
     def _has_loaded(self) -> bool:
         """Return whether the framework has begun its loop and made a step. A step alone may be part of the loading."""
@@ -173,7 +171,7 @@ class Collector:
         Raises ValueError if the save could not be restored.
         """
         attempt_dir = self._directory
-        directive = self._preparation.directive
+        directive = self._restore.directive
         root = Path(save.directory).resolve()
         name = Path(save.path).resolve().relative_to(root)
         briefing = read_instruction(attempt_dir, Briefing)
@@ -198,7 +196,7 @@ class Collector:
             digests=limit_digests(replace(digest, step=save.step) for digest in digests),
             is_automatic=True,
             is_rank_local=save.is_rank_local,
-            base=max(self._preparation.staging.parts, default=self._preparation.base),
+            base=max(self._restore.staging.parts, default=self._restore.base),
         )
         return PathSigner(directive.path_key, self._config.project).sign_part(part)
 

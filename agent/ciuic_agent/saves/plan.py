@@ -5,7 +5,7 @@ fetches parts of those for which an adapter can tell what it needs. Outside the 
 own files and those of pod 0.
 
 A plan has the paths that the store has named. It must pass `confinement.confine_plan` before anything is written.
-`restore.py` then decides which of the files in the script's directories make way for it.
+`directories.py` then decides which of the files in the script's directories make way for it.
 """
 
 import os

@@ -1,596 +1,513 @@
-"""Prepares the script's directories for an attempt, while no rank is running.
+"""Restores a checkpoint in all pods together. The pods meet over their connections, and never wait for a file.
 
-A new disk gets all files of the last stored version. A disk that has survived is left alone, as in a plain Job, except
-for the cases in `file_policy.py`. This module collects the facts for that policy, and carries out its decisions.
+1. All pods are ready to serve their parts.
+2. Each reads the indexes, opens the directories, and tells the others how it was left.
+3. Each looks for the others' probes, and all learn who shares a volume. Unless a disk was lost, the pods on other disks
+   fetch what has changed in pod 0 since the checkpoint.
+4. The first pod of each volume undoes saves. All pods on it then write their share of the files, and wait for each
+   other.
 
-*Undoing* a save moves its files aside, and puts back the files of the checkpoint that it has replaced. Nothing is
-undone unless the pods know which of them share the volume.
+If the pods cannot meet, each only adds the files that it lacks, and the script runs.
+
+Every file comes from the first place that has it: this pod, a peer or the store. An automatic save goes to a directory
+of the agent while the ranks start, and the script's directory gets its *base*, which is the newest own checkpoint
+before it.
 """
 
-import hashlib
+import dataclasses
 import logging
 import os
-import re
 import shutil
-import time
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence, Set
-from contextlib import suppress
-from functools import cached_property
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-import msgspec
+from msgspec.structs import replace
 
-from ciuic_agent.saves import file_policy, ownership
-from ciuic_agent.saves.disk import Disk, keep_directory_time, move_file
-from ciuic_agent.saves.file_policy import Action, Evidence, File, Restart
-from ciuic_agent.saves.patterns import Declarations, find_container, is_pointer, is_within
-from ciuic_agent.saves.plan import RestoredFile, RestorePlan, create_files
-from ciuic_agent.saves.staging import StagingArea
-from ciuic_agent.saves.tracker import has_been_appended_to
+from ciuic.ipc.checkpoint_directory import BatchDigest
+from ciuic.ipc.save_requests import POOL_DIR
+from ciuic.protocol.units import format_bytes
+from ciuic_agent.automatic_saves.storage import INCOMING_DIR, RESTORED_DIR, AutomaticSaveStorage
+from ciuic_agent.checkpoints.source import RestoreRefusedError
+from ciuic_agent.peers.group import PodGroup
+from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
+from ciuic_agent.saves import rules
+from ciuic_agent.saves.confinement import PathSigner, confine_plan, keep_existing_files
+from ciuic_agent.saves.directories import Leftovers, Outcome, Preparer, describe_leftovers
+from ciuic_agent.saves.disk import Disk
+from ciuic_agent.saves.patterns import Declarations, find_container, is_pointer, is_within_any, list_ancestors
+from ciuic_agent.saves.plan import RestorePlan, build_plan, open_stored, place_files
+from ciuic_agent.saves.relocation import relocate_stored
+from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
+from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
-from ciuic_api.wire.messages import Directive
-from ciuic_store.backends.base import ObjectNotFoundError
+from ciuic_api.wire.messages import Directive, Finding
+from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreUnreachableError
+from ciuic_store.backends.transfers import run_concurrently
+from ciuic_store.file_tier import FileTier
+from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import PERMISSION_BITS, FileRole, FileVersion, read_version, read_version_and_mode
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileRole
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.tiers import list_missing
+from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
 
-MAX_LOGGED_NAMES = 10
-NEW_DISK = Restart(is_new_disk=True)
+MEETING_SECONDS = 30.0
+"""All pods get the order to start at once, so only a network that blocks them makes this expire."""
+RESTORE_SECONDS = 6 * 3600.0
+
+Value = TypeVar("Value")
 
 
-class Leftovers(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The state in which the previous attempts have left a pod's disk. Paths are relative to its root."""
+class _Places(NamedTuple):
+    fetcher: Fetcher
+    owners: PartReader
+    replicas: PartReader
 
-    probe: str = ""
-    has_survived: bool = False
-    final_attempt: int = 0
-    """See `CheckpointPart.final_attempt`. For a new disk, it is that of the stored update."""
-    serves_final_update: bool = False
-    """Whether this is pod 0, and the other pods can fetch from it what has changed since the checkpoint."""
-    unfinished: dict[str, Evidence] = {}
-    has_unfinished_save: bool = False
-    passed_over: tuple[str, ...] = ()
-    goes_back: bool = False
-    later: tuple[str, ...] = ()
-    """The finished saves that follow the checkpoint, and stay unless another disk was lost."""
-    unused: tuple[str, ...] = ()
-    step: int = -1
-    marks: tuple[str, ...] = ()
+    def close(self) -> None:
+        self.owners.close()
+        self.replicas.close()
 
 
-class Move(NamedTuple):
-    cause: str
-    evidence: Evidence
+class JointRestore:
+    """The restore of one attempt in one pod. After an error, `run` continues where it has stopped."""
 
+    def __init__(
+        self,
+        config: AgentConfig,
+        directive: Directive,
+        disk: Disk,
+        staging: StagingArea,
+        storage: AutomaticSaveStorage,
+        group: PodGroup,
+        repository: CheckpointRepository | None,
+        is_needed: Callable[[], bool],
+    ) -> None:
+        self._config = config
+        self.directive = directive
+        self.disk = disk
+        self.staging = staging
+        self._group = group
+        self._repository = repository
+        self._is_needed = is_needed
+        self.plan: RestorePlan | None = None
+        self.preparer = Preparer(disk, staging, directive.attempt, None)
+        self.outcome: Outcome | None = None
+        self.deferred: list[str] = []
+        """The files of the script's own last save that are fetched once the ranks train, or wait for them."""
+        self.marks: tuple[str, ...] = ()
+        self.automatic: RestorePlan | None = None
+        self.base: CheckpointId | None = None
+        """The script's own checkpoint that was restored, or that should have been."""
+        self.is_fetching = False
+        """Whether the files of the automatic save have yet to be put in place."""
+        self.findings: list[Finding] = []
+        self._storage = storage
+        self._listeners = group.listeners
+        self._places: dict[CheckpointId, _Places] = {}
+        storage.delete(INCOMING_DIR, POOL_DIR, RESTORED_DIR)
+        storage.sweep()
+        group.begin_attempt(directive.attempt, directive.slot)
+        disk.forget_probes()
+        for root in disk.list_roots():
+            shutil.rmtree(disk.get_own_dir(root) / "fetched", ignore_errors=True)
+        staging.discard(lambda checkpoint: not is_on_lineage(checkpoint, directive.attempt, directive.lineage))
 
-class Outcome(msgspec.Struct, frozen=True):
-    """The decision that the first pod of a volume has made for all pods on it."""
-
-    outdated: tuple[str, ...] = ()
-    replaced: dict[str, Move] = {}
-    """The outdated files that exist, and are moved aside once they have been fetched."""
-    obstacles: tuple[str, ...] = ()
-    """The first files that stay in place of the checkpoint's save, because the job has not written them."""
-    is_withdrawn: bool = False
-    """Whether the script has deleted its checkpoint without a successor, as a sweep does before its next run."""
-
-
-def describe_leftovers(
-    disk: Disk, declarations: Declarations, directive: Directive, checkpoint: CheckpointId | None
-) -> Leftovers:
-    journal = disk.journal
-
-    def is_passed_over(other: CheckpointId | None) -> bool:
-        if other is None or other == checkpoint:
-            return False
-        is_newer = checkpoint is None or other > checkpoint or other.attempt > checkpoint.attempt
-        return is_newer and not is_on_lineage(other, directive.attempt, directive.lineage)
-
-    def name(paths: Iterable[str]) -> tuple[str, ...]:
-        return tuple(disk.shorten(path) for path in paths if not disk.is_apart(path))
-
-    passed_over = [path for path, save in journal.saves.items() if is_passed_over(save.checkpoint)]
-    later = list(journal.untaken)
-    goes_back = bool(passed_over) or is_passed_over(journal.newest)
-    if goes_back:
-        passed_over += later
-    if checkpoint is None and not journal.is_refilled:  # The script starts as it would by itself.
-        later = [] if directive.keep.pins.abandoned else [*later, *passed_over]
-        passed_over = []
-        goes_back = False
-    unfinished = set(journal.unfinished)
-    if not journal.has_ended:  # The pod was lost, and its script may have gone on after the last scan.
-        unfinished = {path for path in unfinished if not _ends_with_marker(disk, declarations, path)}
-    files = ownership.find_unfinished_files(disk, unfinished)
-    is_resolved = files is None or (bool(journal.unfinished) and not unfinished)
-    # A disk that has never had the checkpoint is like a new one. The job may have gone back, and then forward again.
-    has_survived = journal.attempt > 0
-    if checkpoint is not None:
-        has_survived = (
-            journal.newest is not None and journal.newest >= checkpoint and journal.attempt >= checkpoint.attempt
-        )
-    return Leftovers(
-        has_survived=has_survived,
-        final_attempt=journal.final_attempt,
-        unfinished={disk.shorten(path): item for path, item in (files or {}).items() if not disk.is_apart(path)},
-        has_unfinished_save=journal.has_unfinished_save and not is_resolved,
-        passed_over=name(passed_over),
-        goes_back=goes_back,
-        later=name(later),
-        unused=name(journal.unused) if checkpoint is None and not journal.untaken else (),
-        step=journal.newest.step if journal.newest else -1,
-        marks=journal.marks,
-    )
-
-
-def _ends_with_marker(disk: Disk, declarations: Declarations, path: str) -> bool:
-    """Return whether the save around a path has a marker, such as `step-20/DONE`, and no newer file."""
-    files = disk.list_below(declarations.find_entry(path) or path)
-    last_ns = max((version.modified_ns for version in files.values()), default=0)
-    return any(declarations.is_marker(file) and version.modified_ns == last_ns for file, version in files.items())
-
-
-def _read_target(path: str, version: FileVersion) -> str:
-    """Return the target of a link or the single line of a small text file, or else an empty string."""
-    if version.link or version.size_bytes > ownership.MAX_POINTER_BYTES:
-        return version.link or ""
-    with suppress(OSError, ValueError):
-        if (text := Path(path).read_text().strip()).isprintable():
-            return text
-    return ""
-
-
-def _names_save(target: str, save: str) -> bool:
-    """Return whether a text ends with the name of a save, or is a number in it, such as 20 for `iter_0000020`."""
-    name = Path(save).name
-    return Path(target).name in (name, *re.findall(r"\d+", name), *re.findall(r"0*(\d+)", name))
-
-
-class Preparer:
-    """Changes the directories for one attempt. Its methods raise the errors of `CheckpointSource.prepare`."""
-
-    def __init__(self, disk: Disk, staging: StagingArea, attempt: int, plan: RestorePlan | None) -> None:
-        self._disk = disk
-        self._staging = staging
-        self._attempt = attempt
-        self._plan = plan
-        self._files = {path: file for path, file in plan.files.items() if not file.is_remote} if plan else {}
-        self._directories = plan.directories if plan else {}
-        self.missing: list[str] = []
-        """The files besides the save that no place has anymore."""
-        self.unfetched: set[str] = set()
-        """The files that the ranks start without."""
-
-    # --- Deciding, in the first pod of a volume ---
-
-    def undo(self, pods: Sequence[Leftovers], *, has_lost_other_disk: bool, has_first_pod: bool) -> Outcome:
-        """Move aside the saves that must be undone, and return what must be written.
-
-        `pods` are those on this volume.
-        """
-        disk = self._disk
-        self._delete_old_moves(max(pod.step for pod in pods))
-        unfinished: dict[str, Evidence] = {}
-        for name, evidence in sorted((item for pod in pods for item in pod.unfinished.items()), key=lambda i: i[1]):
-            unfinished[disk.expand(name)] = evidence
-        later = {disk.expand(name) for pod in pods for name in pod.passed_over}
-        if has_lost_other_disk:
-            later.update(disk.expand(name) for pod in pods for name in pod.later)
-        later -= disk.journal.roots.keys()
-        unused = {disk.expand(name) for pod in pods for name in pod.unused}
-        saved = self._list_saved(FileRole.SAVE)
-        is_new_disk = not any(pod.has_survived for pod in pods)
-        goes_back = any(pod.goes_back for pod in pods)
-        is_ahead_of_lost_disk = has_lost_other_disk and not is_new_disk and any((*later, *filter(self._differs, saved)))
-        restart = Restart(
-            is_new_disk=is_new_disk,
-            goes_back=goes_back,
-            has_lost_other_disk=has_lost_other_disk,
-            undoes_finished_save=goes_back or is_ahead_of_lost_disk,
-            undoes_unfinished_save=any(pod.has_unfinished_save for pod in pods),
-        )
-
-        undone = later | unfinished.keys()
-        paths = {*self._files, *disk.journal.copies, *disk.list_below(*undone, *unused)}
-        if restart.undoes_save:
-            paths.update(disk.owned)
-        files = {}
-        for path in paths:
-            if not disk.is_apart(path) and (version := read_version(path)):
-                files[path] = self._describe_file(path, version, unfinished, later, unused)
-        moved, replaced = self._carry_out(files, restart)
-        for save in undone | ({find_container(path, disk.journal.unfinished) or path for path in moved}):
-            remove_empty_directories(save)
-        for child in (child for directory in unused for child in Path(directory).glob("*")):
-            remove_empty_directories(str(child))
-        if self._plan is None:
-            return Outcome()
-        # The directory of another torn file may be one that the script expects to exist.
-        for path in moved if restart.undoes_save else ():
-            self._remove_empty_parents(path)
-        return self._list_outdated(restart, moved, replaced, has_first_pod=has_first_pod)
-
-    def _describe_file(
-        self, path: str, version: FileVersion, unfinished: Mapping[str, Evidence], later: Set[str], unused: Set[str]
-    ) -> File:
-        disk = self._disk
-        stored = self._files.get(path)
-        is_on_lasting_disk = disk.is_persistent(path)
-        if stored is not None and not self._differs(path):
-            return File(evidence=Evidence.NONE, is_on_lasting_disk=is_on_lasting_disk, is_as_stored=True)
-        if disk.journal.copies.get(path) == version:
-            return File(evidence=Evidence.NONE, is_on_lasting_disk=is_on_lasting_disk, is_copy=True)
-        unfinished_save = find_container(path, unfinished)
-        evidence = ownership.find_evidence(disk, path, version)
-        return File(
-            evidence=max(evidence, unfinished[unfinished_save]) if unfinished_save else evidence,
-            is_on_lasting_disk=is_on_lasting_disk,
-            role=stored.entry.role if stored else None,
-            is_in_unfinished_save=unfinished_save is not None,
-            is_in_later_save=find_container(path, later) is not None,
-            is_pointer=self._is_pointer(path, version, evidence, later | unfinished.keys()),
-            is_in_unused_directory=find_container(path, unused) is not None,
-            is_of_other_pod=stored is not None and not stored.is_own,
-        )
-
-    def _is_pointer(self, path: str, version: FileVersion, evidence: Evidence, undone: Set[str]) -> bool:
-        """Return whether a file is the job's own `latest`, or names one of the `undone` saves."""
-        directory = path.rpartition("/")[0]
-        is_own = evidence is Evidence.WRITTEN or not self._disk.is_persistent(path)
-        if is_pointer(path):
-            is_beside_saves = any(save.rpartition("/")[0] == directory for save in (*undone, *self._disk.journal.saves))
-            may_be_own = is_own or not _read_target(path, version)  # A torn or binary pointer names nothing.
-            if not self._disk.is_persistent(path) or (is_beside_saves and may_be_own):
-                return True
-        if version.link:
-            return find_container(os.path.normpath(Path(directory, version.link)), undone) is not None
-        if not undone or not (path in self._files or is_pointer(path)):
-            return False
-        target = _read_target(path, version)
-        resolved = os.path.realpath(Path(directory, target))
-        if is_own:
-            return any(_names_save(target, save) for save in undone)
-        # Another experiment may have the same steps and names, so the place must fit too.
-        if os.path.lexists(resolved):
-            return bool(target) and resolved in undone
-        return any(is_within(save, directory) and _names_save(target, save) for save in undone)
-
-    def _carry_out(self, files: Mapping[str, File], restart: Restart) -> tuple[set[str], dict[str, Move]]:
-        """Apply the policy. Return the files that were moved aside, and those that are to be replaced later."""
-        moves: dict[Action, dict[str, Move]] = {action: {} for action in Action}
-        for path, file in files.items():
-            if (decision := file_policy.decide(file, restart)) is not None:
-                moves[decision.action][path] = Move(decision.cause, file.evidence)
-        for path in moves[Action.DELETE]:
-            with keep_directory_time(Path(path).parent):
-                Path(path).unlink()
-            self._remove_empty_parents(path)
-        self._move_aside(moves[Action.MOVE])
-        return set(moves[Action.MOVE]), moves[Action.REPLACE]
-
-    def _list_outdated(
-        self, restart: Restart, moved: Set[str], replaced: Mapping[str, Move], *, has_first_pod: bool
-    ) -> Outcome:
-        plan = self._plan
-        assert plan is not None
-        saved = self._list_saved(FileRole.SAVE)
-        if saved and not restart.is_new_disk and not restart.undoes_save and not any(map(os.path.lexists, saved)):
-            if plan.stages:
-                self._refuse_removed_save(plan)
-            elif has_first_pod:
-                logger.warning("checkpoint %s is not restored, because it was deleted", plan.part.checkpoint)
-                return Outcome(is_withdrawn=not self._disk.journal.untaken)
-
-        outdated = {*replaced, *(moved & self._files.keys())}
-        for path, file in self._files.items():
-            # The script may have deleted a file on purpose, but an adapter cannot do without its checkpoint.
-            is_required = plan.is_required(path) and (restart.undoes_save or bool(plan.stages))
-            is_wanted = restart.is_new_disk or not file.is_own or is_required
-            if (is_wanted or (restart.undoes_save and is_pointer(path))) and not os.path.lexists(path):
-                outdated.add(path)
-        obstacles = []
-        if restart.is_new_disk or restart.goes_back:
-            obstacles = [path for path in saved if path not in outdated and self._differs(path)]
-        if obstacles and restart.is_new_disk:  # The rest of the save would be mixed with another one.
-            outdated.difference_update(saved)
-        return Outcome(
-            outdated=self._name(sorted(outdated)),
-            replaced={self._disk.shorten(path): move for path, move in replaced.items()},
-            obstacles=tuple(obstacles[:MAX_LOGGED_NAMES]),
-            is_withdrawn=plan.has_deleted_save,
-        )
-
-    def _list_saved(self, role: FileRole) -> list[str]:
-        paths = (path for path, file in self._files.items() if file.entry.role is role and file.is_own)
-        return [path for path in paths if not self._disk.is_apart(path)]
-
-    def _refuse_removed_save(self, plan: RestorePlan) -> None:
-        """Make the job go back if a person has deleted `checkpoint-500` while it was stopped, and kept an older one."""
-        journal = self._disk.journal
-        was_left_in_place = journal.has_ended and plan.name in journal.saves
-        if was_left_in_place and not os.path.lexists(plan.name) and any(map(os.path.lexists, journal.saves)):
-            raise DamagedCheckpointError(f"{plan.name} was deleted while no rank was running")
-
-    def list_missing(self) -> Outcome:
-        """Return what can be written without knowing who else uses the volume."""
-        return Outcome(self._name(path for path in self._files if not os.path.lexists(path)))
-
-    def _name(self, paths: Iterable[str]) -> tuple[str, ...]:
-        return tuple(self._disk.shorten(path) for path in paths if not self._disk.is_apart(path))
-
-    @property
-    def has_new_workspace(self) -> bool:
-        return bool(self._disk.workspace) and not self._disk.restored_marker.exists()
-
-    def prepare_new_workspace(self) -> tuple[list[str], dict[str, Move]]:
-        """Delete the inputs that the script had deleted, and return what the workspace lacks and what that replaces.
-
-        The result is empty if the workspace shares the fate of the checkpoint directory.
-        """
-        disk = self._disk
-        if self._plan is None or not self.has_new_workspace:
-            return [], {}
-        outdated = list(filter(self._differs, filter(disk.is_apart, self._files)))
-        files = {}
-        for path in outdated:
-            if version := read_version(path):
-                files[path] = self._describe_file(path, version, {}, set(), set())
-        part = self._plan.parts.get(disk.slot, self._plan.part)
-        for path, digest in part.deleted_inputs.items():
-            if disk.inputs.get(path) == digest and path not in self._files and read_version(path):
-                files[path] = File(evidence=Evidence.NONE, is_on_lasting_disk=False, is_deleted_input=True)
-        return outdated, self._carry_out(files, NEW_DISK)[1]
-
-    def _differs(self, path: str) -> bool:
-        """A file that the script appends to may have been taken for a save while it had its first lines."""
-        if self._is_in_place(path):
-            return False
-        file = self._files[path]
-        present = read_version(path)
-        has_grown = present != file.entry.version and file.is_own and has_been_appended_to(path, file.entry, present)
-        return not has_grown
-
-    def _is_in_place(self, path: str) -> bool:
-        """Each pod gets an upload with the same times, so the script may have changed only the mode of an input."""
-        entry = self._files[path].entry
-        version, mode = read_version_and_mode(path)
-        return version == entry.version and (mode == entry.mode or path not in self._disk.inputs)
-
-    def _remove_empty_parents(self, path: str) -> None:
-        with suppress(OSError):
-            for parent in Path(path).parents:
-                if self._disk.find_root(str(parent)) in (None, str(parent)) or str(parent) in self._directories:
-                    return
-                with keep_directory_time(parent.parent):
-                    parent.rmdir()
-
-    # --- Moving aside ---
-
-    def _move_aside(self, moves: Mapping[str, Move]) -> None:
-        """Move files to the hidden directory, and tell the user."""
-        files = {path: version for path in moves if (version := read_version(path))}
-        if not files:
+    def run(self, *, may_defer: bool) -> None:
+        """Prepare the directories for the directive's checkpoint. Raises the errors of `CheckpointSource.prepare`."""
+        self._gather("ready", True, timeout_seconds=MEETING_SECONDS)
+        wanted = self.directive.restore
+        if wanted is None or not wanted.is_automatic:
+            self.base = wanted.checkpoint if wanted else None
+            self._restore(self.base)
             return
-        disk = self._disk
-        has_room = disk.has_room(0, max(self._count_saved_bytes(), sum(item.size_bytes for item in files.values())))
-        names: dict[tuple[str, Path, str], set[str]] = {}
-        for path in files:
-            cause, evidence = moves[path]
-            may_delete = file_policy.may_delete(evidence)
-            if may_delete and path in disk.journal.torn and not has_room:
-                logger.warning("deleting %s, because it is torn and the script needs the space", path)
-                Path(path).unlink()
-                continue
-            root = disk.find_root(path) or disk.base
-            folder = disk.get_own_dir(path).with_name("moved" if may_delete else "kept") / str(self._attempt)
-            target = folder / os.path.relpath(path, root)
-            if os.path.lexists(target):
-                target = target.with_name(f"{target.name}.{time.time_ns()}")
-            with suppress(FileNotFoundError):  # A caching mount may still show a file that another pod has moved.
-                move_file(Path(path), target)
-                names.setdefault((root, folder, cause), set()).add(os.path.relpath(path, root))
-        for (root, folder, cause), moved in names.items():
-            logger.warning("moved %s from %s to %s, because %s", _summarize_names(moved), root, folder, cause)
-
-    def _count_saved_bytes(self) -> int:
-        return sum(file.entry.version.size_bytes for file in self._files.values() if file.entry.role is FileRole.SAVE)
-
-    def _delete_old_moves(self, newest_step: int) -> None:
-        disk = self._disk
-        directories = {disk.get_own_dir(root).with_name("moved") for root in disk.list_roots()}
-        present = {path.name for directory in directories for path in directory.glob("*")}
-        moved = {attempt: step for attempt, step in sorted(disk.journal.moved.items()) if str(attempt) in present}
-        restored_step = self._plan.part.checkpoint.step if self._plan else -1
-        for attempt in file_policy.list_expired_moves(moved, restored_step):
-            logger.info("deleting what was moved aside before attempt %s", attempt)
-            for directory in directories:
-                shutil.rmtree(directory / str(attempt), ignore_errors=True)
-        disk.journal.moved = {self._attempt: newest_step} | moved
-
-    # --- Writing, in each pod ---
-
-    def write(self, paths: Sequence[str], replaced: Mapping[str, Move], directories: Mapping[str, int]) -> None:
-        """Fetch files, and put them in place only once all are complete. `directories` has the modes of directories."""
-        disk = self._disk
-        fetched = self.fetch([path for path in paths if not self._is_in_place(path)])
-        # The links come first, because a path that leads through one is not a file of this directory.
-        links = self._remove_links(_find_links_above(fetched, disk))
-        for path in [path for path in fetched if find_container(path, links) is not None]:
-            logger.warning("%s is not restored, because %s is a link", path, find_container(path, links))
-            fetched.pop(path).unlink()
-        unexpected = Move("the checkpoint has another version", Evidence.NONE)
-        self._move_aside({path: replaced.get(path, unexpected) for path in fetched})
-        created = self._create_directories(directories)
-        # Scripts find their newest save by the times of its files or its directory.
-        for path in sorted(fetched, key=lambda path: self._files[path].entry.version.modified_ns):
-            self.put_in_place(fetched[path], path)
-            disk.owned.add(path)
-        for directory in created:
-            _set_mode(Path(directory), directories[directory])
-        folders = {path.rpartition("/")[0] for path in (*fetched, *self.unfetched)}
-        self.restore_directory_times(_list_ancestors(folders))
-
-    def _remove_links(self, links: Set[str]) -> set[str]:
-        """Move aside the links in place of the checkpoint's directories, and return those that must stay."""
-        files = {}
-        for path in links:
-            evidence = ownership.find_evidence(self._disk, path, read_version(path) or FileVersion(0, 0))
-            files[path] = File(
-                evidence=evidence, is_on_lasting_disk=self._disk.is_persistent(path), role=FileRole.OTHER
-            )
-        _, replaced = self._carry_out(files, NEW_DISK)
-        self._move_aside(replaced)
-        return set(links - replaced.keys())
-
-    def _create_directories(self, directories: Iterable[str]) -> list[str]:
-        """Create directories, but never through a link. Return the new ones, the innermost first."""
-        created = []
-        for directory in sorted(directories):
-            if not os.path.lexists(directory) and not _find_links_above([directory], self._disk):
-                with suppress(FileExistsError, NotADirectoryError):
-                    Path(directory).mkdir(parents=True)
-                    created.append(directory)
-        return created[::-1]
-
-    def put_in_place(self, fetched: Path, path: str) -> None:
-        entry = self._files[path].entry
-        if not entry.version.link:
-            _set_mode(fetched, entry.mode)
-        move_file(fetched, Path(path))
-
-    def restore_directory_times(self, directories: Iterable[Path]) -> None:
-        """Give each directory below a root the time of its newest file in the checkpoint.
-
-        Call this after adding files. The result does not depend on what other pods on the volume add meanwhile.
-        """
-        times_ns = {directory: self._directory_times_ns.get(directory, 0) for directory in directories}
-        for directory in sorted(times_ns, key=times_ns.__getitem__):
-            if times_ns[directory] and self._disk.find_root(str(directory.parent)):
-                with suppress(OSError):
-                    os.utime(directory, ns=(times_ns[directory],) * 2)
-
-    @cached_property
-    def _directory_times_ns(self) -> dict[Path, int]:
-        newest_ns: dict[str, int] = {}
-        for path, file in self._files.items():
-            folder = path.rpartition("/")[0]
-            newest_ns[folder] = max(newest_ns.get(folder, 0), file.entry.version.modified_ns)
-        times_ns: dict[Path, int] = {}
-        for folder, time_ns in newest_ns.items():
-            for parent in _list_ancestors([folder]):
-                times_ns[parent] = max(times_ns.get(parent, 0), time_ns)
-        return times_ns
-
-    def fetch_changed_copies(self) -> None:
-        """Fetch the files of pod 0 that are newer than the checkpoint. `write` then finds them."""
-        changed = (path for path, file in self._files.items() if file.is_of_update and not file.is_own)
-        copies = self._disk.journal.copies
-        self.fetch([path for path in changed if self._differs(path) and read_version(path) in (None, copies.get(path))])
-
-    def fetch(self, paths: Sequence[str]) -> dict[str, Path]:
-        """Create files under temporary names. After an error, another call continues where this one has stopped."""
-        if not paths:
-            return {}
-        plan = self._plan
-        disk = self._disk
-        assert plan is not None
-        files: dict[str, RestoredFile] = {}
-        fetched = {}
-        for path in paths:
-            files[path] = msgspec.structs.replace(
-                self._files[path], copy=self._staging.find_copy(path, self._files[path].entry)
-            )
-            fetched[path] = disk.get_own_dir(path) / "fetched" / hashlib.sha256(path.encode()).hexdigest()[:24]
-        size_bytes = sum(file.entry.version.size_bytes for file in files.values())
-        may_link = not disk.has_room(size_bytes, size_bytes)
-
-        def create(selected: Iterable[str]) -> None:
-            create_files({fetched[path]: files[path] for path in selected}, plan.fetcher, may_link=may_link)
-
-        create(filter(plan.is_required, paths))
-        others = [path for path in paths if not plan.is_required(path)]
+        automatic = self.automatic or self.plan_automatic_save(wanted.checkpoint)
+        self.base = wanted.base or automatic.part.base
         try:
-            create(others)
-        except (DamagedCheckpointError, ObjectNotFoundError):
-            for path in others:  # A lost log or sample must not cost the checkpoint.
-                try:
-                    create([path])
-                except (DamagedCheckpointError, ObjectNotFoundError) as error:
-                    logger.warning("%s is not restored: %s", path, error)
-                    self.missing.append(path)
-                    fetched.pop(path).unlink(missing_ok=True)
-        if may_link:  # A copy that is linked to the script's file would change with it.
-            self._staging.release({file.copy.stem for file in files.values() if file.copy})
-        return fetched
+            if self.base != wanted.base:
+                raise DamagedCheckpointError("it is neither in the store nor in every pod")
+            self._restore(self.base, may_defer=may_defer)
+        except (DamagedCheckpointError, ObjectNotFoundError, StoreUnreachableError) as error:
+            if len(automatic.stages) > 1:  # The base has the earlier stages.
+                raise
+            cause = (
+                f"The automatic save {wanted.checkpoint.step} was restored without the script's own last checkpoint, so"
+                f" a new pod lacks the older checkpoints, such as the best one: {error!s:.200}."
+            )
+            logger.warning("%s", cause)
+            self.findings = [Finding(cause, "If the script needs them, restart the job once they are available.")]
+            self._prepare_directories(None, keeps_files=True)
 
-    def finish(self, pods: Sequence[Leftovers], outcome: Outcome, final_attempt: int) -> None:
-        """Record that the directories are ready. `pods` are those on this volume."""
-        journal = self._disk.journal
-        plan = self._plan
-        restored = [path for path in map(self._disk.expand, outcome.outdated) if path in self._files]
-        ownership.settle_records(self._disk, restored)
-        journal.final_attempt = final_attempt
-        journal.attempt = self._attempt
-        journal.has_unfinished_save = False
-        journal.unfinished = set()
-        journal.torn = set()
-        journal.untaken = set()
-        journal.unfetched = self.unfetched | (journal.unfetched & self._files.keys())
-        journal.unused = set()
-        journal.newest = plan.checkpoint if plan else None
-        journal.saves = {}
+    def _restore(self, checkpoint: CheckpointId | None, *, may_defer: bool = False) -> None:
+        if checkpoint is None:
+            self._prepare_directories(None)
+            return
+        with closing(self._open(checkpoint)) as places:
+            self._prepare_directories(places.fetcher, may_defer=may_defer)
+
+    def _prepare_directories(
+        self, fetcher: Fetcher | None, *, may_defer: bool = False, keeps_files: bool = False
+    ) -> None:
+        disk = self.disk
+        slot = self.directive.slot
+        automatic = self.automatic
+        plan = self._open_directories(fetcher)
+        declarations = Declarations(self._config.checkpoint_pattern, self._config.completion_marker, disk.journal.roots)
+        own = describe_leftovers(disk, declarations, self.directive, plan.checkpoint if plan else None)
+        fetcher = plan.fetcher if plan else Fetcher()
+        updates = {}
+        if not own.has_survived and not keeps_files:
+            updates = self._read_updates([slot], plan.part if plan else None, fetcher)
+            own = replace(own, final_attempt=updates[slot].final_attempt if updates else 0)
+        if (final := self.staging.final_update) is not None and plan is not None:
+            own = replace(own, serves_final_update=final.part.token == plan.part.token)
+        if self._config.nodes > 1:
+            own = replace(own, probe=disk.create_probe())
+        pods = self._gather("leftovers", own) or [own]
+        probes = tuple(pod.probe for pod in pods)
+        volumes = self._gather("volumes", disk.find_volume(probes) if disk.root and len(pods) > 1 else slot)
+        members = rules.list_members(volumes, slot) if volumes else (slot,)
+        neighbors = [pods[member] for member in members] if volumes else [own]
+        final_attempts = {pod.final_attempt for pod in pods}
+        has_final_files = len(pods) == self._config.nodes and len(final_attempts) == 1 and final_attempts != {0}
+        has_lost_other_disk = len(members) < self._config.nodes and not has_final_files
+        has_survived = any(pod.has_survived for pod in neighbors)
+
+        if not keeps_files:
+            updates = self._collect_updates(
+                plan, fetcher, updates, members, pods[0] if has_final_files else None, has_survived=has_survived
+            )
+            plan = self._add_updates(plan, fetcher, updates, members, has_survived, has_lost_other_disk)
+        is_unloaded = automatic is not None and len(automatic.stages) == 1 and not self._config.resume_args
+        if plan is not None and is_unloaded:
+            plan = plan.skip_foreign_state()
+        self.plan, self.preparer = plan, Preparer(disk, self.staging, self.directive.attempt, plan)
+        self.marks = tuple(
+            dict.fromkeys(mark for item in (*pods, *(plan.parts.values() if plan else ())) for mark in item.marks)
+        )
+
+        if has_final_files and pods[0].serves_final_update:
+            self._fetch_from_first_pod(members)
+
+        if keeps_files or not disk.base or slot != members[0]:
+            self.outcome = Outcome()
+        elif not volumes or rules.UNKNOWN_VOLUME in volumes:
+            self.outcome = self.preparer.list_missing()
+        elif self.outcome is None:
+            self.outcome = self.preparer.undo(
+                neighbors, has_lost_other_disk=has_lost_other_disk, has_first_pod=0 in members
+            )
+        self.outcome = (self._gather("undone", self.outcome, members) or [self.outcome])[0]
+        self.deferred = []
         if plan is not None:
-            journal.is_refilled |= plan.checkpoint is not None and not any(pod.has_survived for pod in pods)
-            journal.saves = dict(plan.saves)
-            written = set(restored)
-            for path, file in self._files.items():
-                is_copy = not file.is_own and (path in written or not self._differs(path))
-                if is_copy:
-                    journal.copies[path] = read_version(path) or file.entry.version
-        journal.copies = {path: version for path, version in journal.copies.items() if path in self._files}
-        self._disk.store_journal()
-        if self._disk.workspace:
-            self._disk.restored_marker.parent.mkdir(parents=True, exist_ok=True)
-            self._disk.restored_marker.touch()
+            may_defer = may_defer and is_unloaded and len(members) == 1
+            self._write_share(plan, self.outcome, members, may_defer=may_defer, has_survived=has_survived)
+        self._gather("written", True, members)
+        if not keeps_files:
+            self.preparer.finish(neighbors, self.outcome, own.final_attempt)
+        disk.journal.marks = self.marks
 
+    def _gather(
+        self, name: str, value: Value, slots: Sequence[int] = (), timeout_seconds: float = RESTORE_SECONDS
+    ) -> list[Value] | None:
+        with watch_volume(None):
+            return self._group.gather(name, value, slots or range(self._config.nodes), self._is_needed, timeout_seconds)
 
-def remove_empty_directories(top: str) -> None:
-    """A script would take an empty directory for a checkpoint."""
-    for directory, _, _ in os.walk(top, topdown=False) if not Path(top).is_symlink() else ():
-        with suppress(OSError):
-            Path(directory).rmdir()
+    def _open(self, checkpoint: CheckpointId) -> _Places:
+        """Return the places of each part: this pod or the part's own, the next pod, which may have a replica, and the
+        store."""
+        if self._listeners != self._group.listeners:  # A restarted operator learns the addresses one by one.
+            self._listeners = self._group.listeners
+            self._places = {}
+        if checkpoint not in self._places:
+            own = self.directive.slot
+            nodes = self._config.nodes
+            peers = {
+                slot: self._listeners.get(slot) for slot in range(nodes) if slot != own and not self._group.has_failed
+            }
+            owners = self._connect(checkpoint, {**peers, own: self.staging, **self._find_tiers(checkpoint)})
+            is_replicated = checkpoint != self.base and self._config.memory_peers > 0
+            replicas = self._connect(checkpoint, {(slot - 1) % nodes: peers[slot] for slot in peers if is_replicated})
+            fetcher = Fetcher(
+                owners.locate,
+                replicas.locate,
+                *open_stored(self._repository, checkpoint, self._is_needed, self._config.project),
+            )
+            self._places[checkpoint] = _Places(fetcher, owners, replicas)
+        return self._places[checkpoint]
 
+    def _connect(self, checkpoint: CheckpointId, holders: Holders) -> PartReader:
+        return PartReader(checkpoint, holders, self.directive.token, self._is_needed, retry_seconds=BUSY_PEER_SECONDS)
 
-def _set_mode(path: Path, mode: int) -> None:
-    """Set the permission bits. A directory keeps the setgid bit that it has inherited."""
-    with suppress(OSError):  # Some mounts have no modes.
-        path.chmod(path.stat().st_mode & 0o7000 | mode & PERMISSION_BITS)
+    def _find_tiers(self, checkpoint: CheckpointId) -> dict[int, FileTier]:
+        tiers = self._storage.get_all_tiers(self.directive.slot)
+        return {slot: tiers[slot] for slot in tiers.keys() - list_missing(tiers, checkpoint)}
 
+    def confine(self, plan: RestorePlan, *, is_automatic: bool = False) -> RestorePlan:
+        """Check a plan against the directories of this job. See `confine_plan`."""
+        project = self._config.project
+        signer = PathSigner(self.directive.path_key, project)
+        declared = filter(None, [self._config.checkpoint_directory, project])
+        known = [*self.disk.list_roots(), *map(os.path.realpath, declared)]
+        plan = confine_plan(plan, signer, known, is_automatic=is_automatic)
+        if project and not is_automatic:
+            return keep_existing_files(plan, signer, self.staging.list_saved_paths())
+        return plan
 
-def _summarize_names(names: Set[str]) -> str:
-    if len(names) > MAX_LOGGED_NAMES:
-        counts = Counter("".join(name.partition("/")[:2]) for name in names)
-        names = {name if count == 1 and name in names else f"{name} ({count} files)" for name, count in counts.items()}
-    shown = sorted(names)
-    if len(shown) > MAX_LOGGED_NAMES:
-        shown[MAX_LOGGED_NAMES:] = [f"and {len(shown) - MAX_LOGGED_NAMES} more"]
-    return ", ".join(shown)
+    def _open_directories(self, fetcher: Fetcher | None) -> RestorePlan | None:
+        disk = self.disk
+        if self._config.checkpoint_directory:
+            disk.open(self._config.checkpoint_directory)
+            if disk.host.creates_directories:
+                Path(disk.root).mkdir(parents=True, exist_ok=True)  # The script may have deleted it.
+        if fetcher is None:
+            return None
+        plan = self.confine(build_plan(self._config, fetcher, fetcher.read_parts(), self.directive.slot))
+        self._watch(plan)
+        is_stored = any(entry.extents for entry in plan.part.files.values())
+        if self._repository is not None and is_stored and not disk.journal.attempt and not self.staging.parts:
+            writer = self._repository.find_writer(plan.part.checkpoint)
+            # An earlier job of this run may have used the volume.
+            if writer != self._config.job_uid and not disk.is_empty(disk.home):
+                disk.load_journal(writer)
+        return plan
 
+    def _watch(self, plan: RestorePlan) -> None:
+        stage_directories = plan.list_stage_directories()
+        directories = [*stage_directories, *plan.list_other_roots()]
+        if plan.root != plan.workspace or plan.part.has_directory:
+            directories.append(plan.root)
+        for directory in directories:
+            self.disk.open(directory, is_stage=directory in stage_directories)
+        self.disk.add_written([*plan.saves, *plan.files])
 
-def _list_ancestors(folders: Iterable[str]) -> set[Path]:
-    """Return some directories with all that contain them."""
-    return {ancestor for folder in map(Path, folders) for ancestor in (folder, *folder.parents)}
+    def _collect_updates(
+        self,
+        plan: RestorePlan | None,
+        fetcher: Fetcher,
+        own: dict[int, CheckpointPart],
+        members: tuple[int, ...],
+        first_pod: Leftovers | None,
+        *,
+        has_survived: bool,
+    ) -> dict[int, CheckpointPart]:
+        """Return the updates that this pod needs by slot. `first_pod` is None unless all pods have their final files.
 
+        A new disk needs those of its pods and of pod 0. One that has survived needs that of pod 0 for its copies.
+        """
+        slots = set()
+        if not has_survived:
+            slots = {0, *members}
+        elif self.disk.workspace and not self.disk.restored_marker.exists():
+            slots = {0, self.directive.slot}
+        updates = {slot: own[slot] for slot in slots & own.keys()}
+        if plan is not None and first_pod is not None and 0 not in members:
+            if first_pod.serves_final_update:
+                holders = {0: self._listeners.get(0)}
+                location = self._connect(FINAL_UPDATE, holders).locate(0)
+                fetcher.add_update(0, location)
+                updates[0] = replace(location.part, checkpoint=plan.part.checkpoint)
+            elif first_pod.has_survived:  # Nothing has changed since the checkpoint.
+                slots.discard(0)
+            else:
+                slots.add(0)
+        return updates | self._read_updates(sorted(slots - updates.keys()), plan.part if plan else None, fetcher)
 
-def _find_links_above(paths: Iterable[str], disk: Disk) -> set[str]:
-    """Return the first link on the way from its root to each path."""
-    links = set()
-    for folder in map(Path, {path.rpartition("/")[0] for path in paths}):
-        for ancestor in reversed((folder, *folder.parents)):
-            if disk.find_root(str(ancestor)) and ancestor.is_symlink():
-                links.add(str(ancestor))
-                break
-    return links
+    def _fetch_from_first_pod(self, members: tuple[int, ...]) -> None:
+        """Fetch what only the final update of pod 0 has. Its script must not start and change those files meanwhile."""
+        if self.plan is not None and 0 not in members and self.directive.slot == members[0]:
+            self.preparer.fetch_changed_copies()
+        self._gather("copied", True)
+
+    def _add_updates(
+        self,
+        plan: RestorePlan | None,
+        fetcher: Fetcher,
+        updates: dict[int, CheckpointPart],
+        members: tuple[int, ...],
+        has_survived: bool,
+        has_lost_disk: bool,
+    ) -> RestorePlan | None:
+        """Plan the restore for all pods on the volume, with what was stored since the checkpoint."""
+        disk = self.disk
+        slot = self.directive.slot
+        parts = plan.parts if plan else {}
+        if not parts and not updates:
+            return None
+        for writer, update in updates.items():
+            is_kept = has_survived and (writer in members or has_lost_disk)
+            updates[writer] = self._merge_update(update, parts.get(writer), is_kept=is_kept, goes_back=has_lost_disk)
+        if plan is None or updates or len(members) > 1:
+            plan = self.confine(build_plan(self._config, fetcher, parts, slot, members=members, updates=updates))
+            self._watch(plan)
+        first_volume = parts.keys() & parts[0].slots if parts else ()
+        saved = [
+            name for slot in first_volume for name, item in parts[slot].files.items() if item.role is FileRole.SAVE
+        ]
+        remaining = (plan.parts[slot].files for slot in first_volume)
+        has_deleted_save = bool(saved) and not any(name in files for files in remaining for name in saved)
+        plan = plan.separate_databases(disk.owned - disk.journal.copies.keys())
+        return dataclasses.replace(plan, has_deleted_save=has_deleted_save).yield_to_upload(disk.inputs)
+
+    def _read_updates(
+        self, slots: Sequence[int], saved: CheckpointPart | None, fetcher: Fetcher
+    ) -> dict[int, CheckpointPart]:
+        size = (self._config.nodes, self._config.nodes * self._config.ranks_per_node)
+        if self._repository is None or (saved is not None and (saved.nodes, saved.world_size) != size):
+            return {}
+        token = saved.token if saved else NO_CHECKPOINT
+        read = partial(
+            self._repository.open_update, token=token, run_start=self.directive.run_start, is_needed=self._is_needed
+        )
+        updates = {}
+        for slot, location in zip(slots, run_concurrently(read, slots), strict=True):
+            if location is None or (location.part.nodes, location.part.world_size) != size:
+                continue
+            location = relocate_stored(location, self._config.project)
+            part = location.part
+            if saved is None and not part.has_directory and part.workspace != self.disk.workspace:
+                logger.warning("the files of %r are not restored, because the job works elsewhere now", part.workspace)
+                continue
+            fetcher.add_update(slot, location)
+            updates[slot] = part
+        return updates
+
+    def _merge_update(
+        self, update: CheckpointPart, saved: CheckpointPart | None, *, is_kept: bool, goes_back: bool
+    ) -> CheckpointPart:
+        """Return the files that a disk gets from a pod's update and from its part of the checkpoint.
+
+        These are those of the update, unless the save must be exactly that of the checkpoint. An adapter loads it by
+        its name, and all pods go back to it after the loss of a disk. With `is_kept`, only the workspace is new.
+        """
+        files = dict(update.files)
+        if saved is None:
+            files = {name: files[name] for name in files if not is_within_any(update.get_path(name), update.unused)}
+        elif is_kept:
+            files = {name: files[name] for name in files if self.disk.is_apart(update.get_path(name))}
+            files |= {
+                name: entry for name, entry in saved.files.items() if not self.disk.is_apart(saved.get_path(name))
+            }
+        elif saved.stages or goes_back:
+            for name, entry in saved.files.items():
+                is_present = name in files and (entry.role.is_saved or is_pointer(name))
+                is_log = name in files and files[name].role is FileRole.LOG
+                if (entry.role is FileRole.SAVE or is_present) and not is_log:
+                    files[name] = entry
+        return replace(update, files=files)
+
+    def _write_share(
+        self, plan: RestorePlan, outcome: Outcome, members: tuple[int, ...], *, may_defer: bool, has_survived: bool
+    ) -> None:
+        """Write the outdated files of this pod's own part, and a share of those whose pod is on another volume."""
+        slot = self.directive.slot
+        disk = self.disk
+        directories = {}
+        for path, mode in plan.directories.items():
+            if disk.is_apart(path):
+                is_needed = self.preparer.has_new_workspace
+            else:
+                is_needed = slot == members[0] and not has_survived and not outcome.obstacles
+            if is_needed:
+                directories[path] = mode
+        share, replaced = self.preparer.prepare_new_workspace()
+        replaced |= {disk.expand(name): move for name, move in outcome.replaced.items()}
+        for path in filter(plan.files.__contains__, map(self.disk.expand, outcome.outdated)):
+            writer = plan.files[path].slot
+            if slot != (writer if writer in members else members[writer % len(members)]):
+                continue
+            is_deferred = may_defer and plan.is_deferrable(path)
+            if (is_deferred or plan.is_large_older_save(path)) and not os.path.lexists(path):
+                Path(path).parent.mkdir(parents=True, exist_ok=True)
+                self.preparer.unfetched.add(path)
+                if is_deferred:
+                    self.deferred.append(path)
+            else:
+                share.append(path)
+        if has_survived and 0 not in members:  # A script may expect the directories beside the files of pod 0.
+            beside = list_ancestors(path for path in share if not os.path.lexists(path.rpartition("/")[0]))
+            new = {directory for directory in beside if not os.path.lexists(directory)}
+            directories |= {path: mode for path, mode in plan.directories.items() if find_container(path, new)}
+        self.preparer.write(share, replaced, directories)
+
+        # With its part, this pod needs no store for the next restart.
+        part = plan.parts.get(slot)
+        is_as_saved = part is not None and (part.root, part.slots, part.nodes) == (
+            plan.root,
+            members,
+            self._config.nodes,
+        )
+        if part is not None and is_as_saved and plan.checkpoint not in (None, *self.staging.parts):
+            self.staging.add(part, is_stored=True)
+
+    def read_next_batches(self, part: CheckpointPart) -> tuple[BatchDigest, ...]:
+        """Return the batches that followed a save in this slot.
+
+        There are none if neither the disk nor the store has them.
+        """
+        batches = self.disk.journal.list_next_batches(part)
+        if not batches and self._repository is not None:
+            with suppress(StoreError, DamagedCheckpointError):
+                return self._repository.read_next_batches(part.checkpoint, self.directive.slot)
+        return batches
+
+    # --- The directory of an automatic save ---
+
+    def plan_automatic_save(self, checkpoint: CheckpointId) -> RestorePlan:
+        """Read the indexes, and choose a directory with room for the files.
+
+        Only this precedes the start of the ranks.
+        """
+        slot = self.directive.slot
+        with closing(self._open(checkpoint)) as places:
+            parts = places.fetcher.read_parts()
+        if not all(part.is_automatic and part.stages for part in parts.values()):
+            raise DamagedCheckpointError("its parts belong to different saves")
+        draft = build_plan(self._config, places.fetcher, parts, slot, root="/")
+        own = self._find_tiers(checkpoint).get(slot)
+        size_bytes = sum(file.entry.version.size_bytes for file in draft.files.values() if not file.is_remote)
+        root = self._storage.create_restored_dir(size_bytes, own.get_files_dir(checkpoint) if own else None)
+        if root is None:
+            raise RestoreRefusedError(
+                f"neither the memory nor the disk has room for the automatic save {checkpoint.step}"
+                f" ({format_bytes(size_bytes)}); give the pod more of either, or choose an older checkpoint with"
+                " `kubectl deepseek restart --from-step`"
+            )
+        self.automatic = self.confine(
+            build_plan(self._config, places.fetcher, parts, slot, root=str(root)), is_automatic=True
+        )
+        self.is_fetching = True
+        return self.automatic
+
+    def fetch_automatic_save(self) -> None:
+        """Verify and link the files that this pod has, and fetch the others.
+
+        A new pod keeps its part for the next failure.
+        """
+        plan = self.automatic
+        slot = self.directive.slot
+        assert plan is not None
+        checkpoint = plan.part.checkpoint
+        files = dict(plan.files)
+        tiers = self._find_tiers(checkpoint)
+        for writer, tier in tiers.items():
+            tier.verify(
+                checkpoint, [file.name for file in files.values() if file.slot == writer and not file.is_remote]
+            )
+        origin = "this pod" if slot in tiers else "the store"
+        with closing(self._open(checkpoint)) as places:
+            if slot not in tiers and slot in places.replicas.summaries:
+                tiers = tiers | self._storage.get_tiers(slot)
+                origin = "a peer"
+                places.replicas.copy(slot, tiers[slot])
+            for path, file in plan.files.items():
+                if file.slot in tiers:
+                    files[path] = replace(file, copy=tiers[file.slot].get_files_dir(checkpoint) / file.name)
+            place_files(dataclasses.replace(plan, files=files))
+        size = format_bytes(sum(file.entry.version.size_bytes for file in files.values() if not file.is_remote))
+        logger.info("restored the automatic save %s (%s) from %s to %s", checkpoint, size, origin, plan.root)
+        self.is_fetching = False

@@ -3,7 +3,7 @@
 Lifecycle of an attempt:
 
 1. `verify` lets the previous attempt take its last save, and lists the parts that this pod holds.
-2. `prepare` restores the selected checkpoint; see `preparation.py`.
+2. `prepare` restores the selected checkpoint; see `restore.py`.
 3. While the ranks run, `attempt.py` takes checkpoints. The uploader stores each pod's part, and between two checkpoints
    an *update* of it with the logs, results and deletions since. An update is no progress.
 4. When the last process has ended, a final update has the directories as they are. A pod that leaves waits for its
@@ -37,8 +37,8 @@ from ciuic_agent.saves.collector import Collector
 from ciuic_agent.saves.disk import Disk, find_state_dir
 from ciuic_agent.saves.patterns import find_container, is_within_any
 from ciuic_agent.saves.plan import build_plan, open_stored
-from ciuic_agent.saves.preparation import Preparation
 from ciuic_agent.saves.requests import SaveRequester
+from ciuic_agent.saves.restore import JointRestore
 from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
 from ciuic_agent.saves.watcher import Watcher
 from ciuic_api.names import SPARE
@@ -105,7 +105,7 @@ class ScriptSource(CheckpointSource):
         self.staging = StagingArea(self._disk, has_store=repository is not None)
         self._shared: tuple[CheckpointId, ...] = ()
         """In a spare, the checkpoints of which its volume has the parts of all slots."""
-        self._preparation: Preparation | None = None
+        self._restore: JointRestore | None = None
         self.attempt: Attempt | None = None
         self.last_started: Attempt | None = None
         """The last attempt whose ranks were started. It is kept for its final update."""
@@ -196,13 +196,13 @@ class ScriptSource(CheckpointSource):
                 self._disk.open(home)
                 self.staging.load()
 
-    def begin_preparation(self, directive: Directive, is_needed: Callable[[], bool]) -> Preparation:
+    def begin_restore(self, directive: Directive, is_needed: Callable[[], bool]) -> JointRestore:
         """Return the restore of the directive's attempt. A retry gets the same one."""
         self._finish_attempt()
-        if self._preparation is None or self._preparation.directive.attempt != directive.attempt:
+        if self._restore is None or self._restore.directive.attempt != directive.attempt:
             self._open_disk(directive)
             with self._disk.access():
-                self._preparation = Preparation(
+                self._restore = JointRestore(
                     self._config,
                     directive,
                     self._disk,
@@ -212,25 +212,21 @@ class ScriptSource(CheckpointSource):
                     self._repository,
                     is_needed,
                 )
-        return self._preparation
+        return self._restore
 
     def prepare(self, directive: Directive, is_needed: Callable[[], bool]) -> None:
-        preparation = self.begin_preparation(directive, is_needed)
+        restore = self.begin_restore(directive, is_needed)
         with self._disk.access():
             previous = self._disk.journal.newest
             # A reader that the hook cannot see fails without deferred files, so only a pod's first attempt lacks them.
-            preparation.run(may_defer=self.last_started is None)
-            if (
-                self._disk.host.frees_held_saves
-                and self.last_started is None
-                and preparation.base in self.staging.parts
-            ):
-                self.staging.hold_again(preparation.base)
-            if self.last_started is None or previous != preparation.base:
-                self._replace_writer(preparation)
+            restore.run(may_defer=self.last_started is None)
+            if self._disk.host.frees_held_saves and self.last_started is None and restore.base in self.staging.parts:
+                self.staging.hold_again(restore.base)
+            if self.last_started is None or previous != restore.base:
+                self._replace_writer(restore)
             attempt = Attempt(
                 self._config,
-                preparation,
+                restore,
                 self._group,
                 has_automatic_save=self._has_step,
                 expects_peers=self._expects_peers,
@@ -243,12 +239,12 @@ class ScriptSource(CheckpointSource):
     def _has_step(self, step: int) -> bool:
         return (collector := self._collector) is not None and collector.has_step(step)
 
-    def _replace_writer(self, preparation: Preparation) -> None:
+    def _replace_writer(self, restore: JointRestore) -> None:
         """Let uploads build on the restored checkpoint, and not on one that the operator has passed over."""
         if self._repository is None:
             return
         writer = ChunkWriter(self._repository)
-        plan = preparation.plan
+        plan = restore.plan
         stored = self.staging.stored
         if stored:
             writer.continue_from(stored[max(stored)].root, stored[max(stored)].files)

@@ -21,12 +21,12 @@ from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.saves import file_policy, ownership, rules
 from ciuic_agent.saves.confinement import PathSigner
 from ciuic_agent.saves.coordinator import Assignment, Orders, Proposal
+from ciuic_agent.saves.directories import remove_empty_directories
 from ciuic_agent.saves.disk import Disk, find_largest_directory, is_awaited
 from ciuic_agent.saves.file_policy import Evidence
 from ciuic_agent.saves.patterns import Declarations, find_container, is_within, is_within_any, list_ancestors
 from ciuic_agent.saves.plan import RestorePlan
 from ciuic_agent.saves.processes import Activity, ProcessObserver
-from ciuic_agent.saves.restore import remove_empty_directories
 from ciuic_agent.saves.rules import DeclaredSave, Offer, View
 from ciuic_agent.saves.staging import StagingArea
 from ciuic_agent.saves.tracker import Scan, Tracker

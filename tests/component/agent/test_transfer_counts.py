@@ -21,7 +21,7 @@ from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.host import POD
 from ciuic_agent.peers import heartbeat, parts, transfer
 from ciuic_agent.peers.group import PodGroup
-from ciuic_agent.saves.preparation import Preparation
+from ciuic_agent.saves.restore import JointRestore
 from ciuic_api.wire.lineage import Attempt, CheckpointId
 from ciuic_api.wire.messages import Directive, Listener
 from ciuic_store.backends.factory import open_store, parse_url
@@ -83,19 +83,19 @@ class Pod:
         )
         self.storage.add_part(part)
 
-    def plan(self, listeners: list[Listener]) -> Preparation:
+    def plan(self, listeners: list[Listener]) -> JointRestore:
         directive = Directive(attempt=2, run=True, slot=self.slot, listeners=tuple(listeners))
         self.group.apply_directive(directive)
         source = create_source(self.config, None, self.storage, self.slot, self.group)
-        preparation = source.begin_preparation(directive, lambda: True)
-        preparation.plan_automatic_save(SAVE)
-        return preparation
+        restore = source.begin_restore(directive, lambda: True)
+        restore.plan_automatic_save(SAVE)
+        return restore
 
     def restore(self, listeners: list[Listener]) -> list[Path]:
         return fetch(self.plan(listeners))
 
 
-def fetch(save: Preparation) -> list[Path]:
+def fetch(save: JointRestore) -> list[Path]:
     save.fetch_automatic_save()
     assert save.automatic is not None
     return [Path(save.automatic.root, name) for name in list_versions(Path(save.automatic.root))]

@@ -35,14 +35,14 @@ LATE_SECONDS = 40
 LATE_AGENT = """
 import os, time
 from ciuic_agent import bootstrap, runtime
-from ciuic_agent.saves.preparation import Preparation
-run = Preparation.run
+from ciuic_agent.saves.restore import JointRestore
+run = JointRestore.run
 def run_slowly(self, **options):
     run(self, **options)
     if self.directive.slot == {slot}:
         print("this pod starts late", flush=True)
         time.sleep({seconds})
-Preparation.run = run_slowly
+JointRestore.run = run_slowly
 runtime.main(bootstrap.set_up_agent(os.environ))
 """
 """Delays a pod as a large restore does. Starting its agent late would not do, because all pods would wait for it."""

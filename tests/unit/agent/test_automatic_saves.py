@@ -64,7 +64,7 @@ class Pod:
 
     def load(self, step: int) -> str:
         source = create_source(self.config, None, self.storage)
-        preparation = source.begin_preparation(Directive(attempt=2, run=True, slot=0), lambda: True)
+        preparation = source.begin_restore(Directive(attempt=2, run=True, slot=0), lambda: True)
         plan = preparation.plan_automatic_save(CheckpointId(step, 1))
         preparation.fetch_automatic_save()
         content = "".join(set(Path(plan.name, "model.bin").read_text()))

@@ -247,7 +247,7 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
                 fetcher = Fetcher(*open_stored(run, CHECKPOINT, lambda: True))
                 plan = build_plan(configure(output), fetcher, {0: fetcher.read_part(0)}, 0, root=str(unpacked))
                 saves = create_source(configure(output), run, base / "pod")
-                place_files(saves.begin_preparation(DIRECTIVE, lambda: True).confine(plan, is_automatic=True))
+                place_files(saves.begin_restore(DIRECTIVE, lambda: True).confine(plan, is_automatic=True))
         assert set(list_escaping_links(output)) <= {output / "old"}
         assert not list_escaping_links(unpacked)
 
