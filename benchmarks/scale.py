@@ -33,6 +33,12 @@ from ciuic_api.wire import messages
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.pacing import ReportFilter
 from ciuic_operator import planner
+from ciuic_operator.connections.agent_server import certificates
+from ciuic_operator.connections.agent_server.auth import POD_UID, Authenticator, Extra
+from ciuic_operator.connections.agent_server.server import AgentServer
+from ciuic_operator.connections.kube.informer import ObjectCache
+from ciuic_operator.connections.kube.objects import POD_INDEXES, PodRecord
+from ciuic_operator.connections.tenant_limits import TenantLimits
 from ciuic_operator.controller.accepted_specs import AcceptedSpecs
 from ciuic_operator.controller.execute import PROGRESS_SECONDS, PROGRESS_WRITES_PER_SECOND, Executor
 from ciuic_operator.controller.job_cache import JobCache
@@ -42,12 +48,6 @@ from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import World
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.process import tune_garbage_collector
-from ciuic_operator.runtime.agent_server import certificates
-from ciuic_operator.runtime.agent_server.auth import POD_UID, Authenticator, Extra
-from ciuic_operator.runtime.agent_server.server import AgentServer
-from ciuic_operator.runtime.kube.informer import ObjectCache
-from ciuic_operator.runtime.kube.objects import POD_INDEXES, PodRecord
-from ciuic_operator.runtime.tenant_limits import TenantLimits
 from tests.support import benchmark_report, builders
 from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.kube_objects import job_body, pod_token

@@ -15,7 +15,7 @@ from pathlib import Path
 import yaml
 
 from ciuic.ipc.progress import ProgressReader
-from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
+from ciuic_api.aio.loop_guard import REPORT_FILE_ENV
 from ciuic_api.stored_status import unpack_status
 from tools import demo
 from tools.localcluster.layout import S3_BUCKET

@@ -19,7 +19,7 @@ if __name__ == "__main__":
         from ciuic_agent.bootstrap import set_up_agent
 
         setup = set_up_agent(isolation.read_original_environ(os.environ))
-        from ciuic_agent.runtime import main
+        from ciuic_agent.main_loop import main
     except Exception as error:
         container.report_fatal_error(error)
         raise

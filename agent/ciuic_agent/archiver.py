@@ -21,9 +21,9 @@ from msgspec.structs import replace
 from ciuic_agent.log import Backlog, Entry
 from ciuic_agent.threads import Worker
 from ciuic_api import history
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.names import SPARE
 from ciuic_api.records import AttemptStart, Commit, History
-from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import AgentState, Directive, Report
 from ciuic_store.backends.base import StoreError

@@ -37,7 +37,7 @@ from ciuic_agent.ranks.group import RankGroup
 from ciuic_agent.ranks.local_command import LocalRanks
 from ciuic_agent.supervisor import Effect, Facts
 from ciuic_agent.threads import Wakeup, run_in_thread
-from ciuic_api.runtime.tasks import spawn
+from ciuic_api.aio.tasks import spawn
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     AGENT_RESTARTED,

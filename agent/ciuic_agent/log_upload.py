@@ -12,7 +12,7 @@ from contextlib import closing
 from pathlib import Path
 
 from ciuic_agent.threads import Worker
-from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_store.repository import CheckpointRepository
 
 logger = logging.getLogger(__name__)

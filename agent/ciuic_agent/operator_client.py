@@ -18,9 +18,9 @@ import aiohttp
 import msgspec
 
 from ciuic_agent.threads import wait_for_event
+from ciuic_api.aio.logs import OnceLogger
+from ciuic_api.aio.tasks import race
 from ciuic_api.backoff import backoff_seconds
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.tasks import race
 from ciuic_api.wire.agent_config import CA_BUNDLE_FILE, AgentConfig, create_tls_context
 from ciuic_api.wire.messages import (
     HEADER_ATTEMPT,

@@ -49,7 +49,7 @@ class Reaper:
         self._socket, theirs = socket.socketpair()
         with theirs:
             self.process = subprocess.Popen(
-                [*ISOLATED_PYTHON, "-m", __name__, *(["ciuic_agent.runtime"] if imports_agent else [])],
+                [*ISOLATED_PYTHON, "-m", __name__, *(["ciuic_agent.main_loop"] if imports_agent else [])],
                 env={**os.environ, "CIUIC_TERMINATION_PATH": os.devnull},
                 stdin=theirs.fileno(),
                 stdout=subprocess.PIPE,

@@ -17,8 +17,8 @@ from ciuic_agent.health.resource_pressure import ResourceMonitor
 from ciuic_agent.pod_state import PodState
 from ciuic_agent.ranks.activity import WriteMeter
 from ciuic_agent.rdma.transport import explain_transport, has_detectable_transport
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.reasons import Reason
-from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, PodWarning, RankState, Report, TransportUse
 from ciuic_api.wire.preflight import Preflight

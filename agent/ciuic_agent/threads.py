@@ -2,7 +2,7 @@
 
 A bug must not silently end a loop, because the pod would look healthy without doing that work. Nor should it end the
 agent, which would kill healthy ranks. Endless loops are therefore logged and restarted: use `Worker` in a thread, and
-`keep_running` on the event loop. Other tasks use `ciuic_api.runtime.tasks.spawn`, and the agent exits if a critical one
+`keep_running` on the event loop. Other tasks use `ciuic_api.aio.tasks.spawn`, and the agent exits if a critical one
 fails.
 """
 
@@ -15,9 +15,9 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Generic, TypeVar
 
+from ciuic_api.aio.logs import OnceLogger
+from ciuic_api.aio.tasks import spawn
 from ciuic_api.backoff import backoff_seconds
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.tasks import spawn
 
 logger = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """The API types and formulas shared by the operator, the agent, the trainer and the CLI.
 
-Except for `runtime`, this package performs no I/O and does not read the clock. Of the other packages, it imports only
+Except for `aio`, this package performs no I/O and does not read the clock. Of the other packages, it imports only
 `ciuic`.
 """
 

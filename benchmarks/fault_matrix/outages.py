@@ -14,7 +14,7 @@ from benchmarks.fault_matrix.environments import (
     two_ranks_and_a_clock,
 )
 from ciuic_api.reasons import Reason
-from ciuic_operator.runtime.kube.informer import IDLE_TIMEOUT_SECONDS
+from ciuic_operator.connections.kube.informer import IDLE_TIMEOUT_SECONDS
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import localcluster
 from tests.support.cluster.faults import disconnect_agent, frozen, stall_watches, throttled

@@ -9,6 +9,26 @@ from typing import Any
 
 from ciuic_api.names import Resource
 from ciuic_api.status.job import JobStatus
+from ciuic_operator.connections.agent_server.auth import Authenticator, Claim
+from ciuic_operator.connections.agent_server.rotation import CertificateRotator
+from ciuic_operator.connections.agent_server.server import AgentServer
+from ciuic_operator.connections.clock import SteadyClock, system_time
+from ciuic_operator.connections.kube.client import ALL_NAMESPACES, CONFIG_MAPS, NODES, PODS, JobKey, Kube, Page
+from ciuic_operator.connections.kube.events import EventRecorder
+from ciuic_operator.connections.kube.informer import ObjectCache, R, Watch
+from ciuic_operator.connections.kube.objects import (
+    ASCEND_NAMESPACE,
+    POD_INDEXES,
+    AscendRecord,
+    NodeRecord,
+    PodRecord,
+    parse_ascend_devices,
+    parse_node,
+    parse_pod,
+    replace_start_time,
+)
+from ciuic_operator.connections.settings import Settings
+from ciuic_operator.connections.tenant_limits import TenantLimits
 from ciuic_operator.controller.accepted_specs import AcceptedSpecs
 from ciuic_operator.controller.claims import ClaimCache
 from ciuic_operator.controller.execute import Executor
@@ -30,26 +50,6 @@ from ciuic_operator.outputs.records.recorder import Recorder
 from ciuic_operator.outputs.records.verdict_publisher import VerdictPublisher
 from ciuic_operator.pods.agent import Platform
 from ciuic_operator.pods.builder import build_rank_pod
-from ciuic_operator.runtime.agent_server.auth import Authenticator, Claim
-from ciuic_operator.runtime.agent_server.rotation import CertificateRotator
-from ciuic_operator.runtime.agent_server.server import AgentServer
-from ciuic_operator.runtime.clock import SteadyClock, system_time
-from ciuic_operator.runtime.kube.client import ALL_NAMESPACES, CONFIG_MAPS, NODES, PODS, JobKey, Kube, Page
-from ciuic_operator.runtime.kube.events import EventRecorder
-from ciuic_operator.runtime.kube.informer import ObjectCache, R, Watch
-from ciuic_operator.runtime.kube.objects import (
-    ASCEND_NAMESPACE,
-    POD_INDEXES,
-    AscendRecord,
-    NodeRecord,
-    PodRecord,
-    parse_ascend_devices,
-    parse_node,
-    parse_pod,
-    replace_start_time,
-)
-from ciuic_operator.runtime.settings import Settings
-from ciuic_operator.runtime.tenant_limits import TenantLimits
 
 from . import planner
 

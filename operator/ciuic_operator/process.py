@@ -34,21 +34,21 @@ from typing import Any, TypeVar
 import kopf
 import uvloop
 
+from ciuic_api.aio.logs import OnceLogger
+from ciuic_api.aio.loop_guard import guard_loop_if_requested
+from ciuic_api.aio.tasks import describe_failure, race, spawn, wait_for_failure
 from ciuic_api.names import ANNOTATION_AGENT_IMAGE, ANNOTATION_CLUSTER, ANNOTATION_TRAINER_IMAGE
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.loop_guard import guard_loop_if_requested
-from ciuic_api.runtime.tasks import describe_failure, race, spawn, wait_for_failure
+from ciuic_operator.connections import settings
+from ciuic_operator.connections.agent_server.rotation import CertificateRotator
+from ciuic_operator.connections.agent_server.server import AgentServer
+from ciuic_operator.connections.errors import KubeError, LeaseLost, LeaseRefused, NotFound, OperatorError
+from ciuic_operator.connections.kube.client import Kube
+from ciuic_operator.connections.kube.leader_election import Lease, LeaseThread
+from ciuic_operator.connections.kube.transport import Transport
+from ciuic_operator.connections.label_webhook import serve_webhook
+from ciuic_operator.connections.settings import Settings, SettingsError
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.outputs.probes import Probes
-from ciuic_operator.runtime import settings
-from ciuic_operator.runtime.agent_server.rotation import CertificateRotator
-from ciuic_operator.runtime.agent_server.server import AgentServer
-from ciuic_operator.runtime.errors import KubeError, LeaseLost, LeaseRefused, NotFound, OperatorError
-from ciuic_operator.runtime.kube.client import Kube
-from ciuic_operator.runtime.kube.leader_election import Lease, LeaseThread
-from ciuic_operator.runtime.kube.transport import Transport
-from ciuic_operator.runtime.label_webhook import serve_webhook
-from ciuic_operator.runtime.settings import Settings, SettingsError
 
 from .app import Components, build_components
 from .controller import handlers

@@ -42,6 +42,6 @@ def test_image_tag_is_pinned() -> None:
 
 
 def test_operator_reads_every_variable_that_the_chart_sets() -> None:
-    source = (ROOT / "operator/ciuic_operator/runtime/settings.py").read_text()
+    source = (ROOT / "operator/ciuic_operator/connections/settings.py").read_text()
     for entry in CONTAINER["env"]:
         assert f'"{entry["name"]}"' in source, entry["name"]

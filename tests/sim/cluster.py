@@ -22,6 +22,7 @@ from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import MAX_REPORT_INTERVAL_SECONDS, Directive, Report
 from ciuic_api.wire.pacing import MAX_QUIET_SECONDS, has_speed_changed, needs_pass
 from ciuic_operator import planner
+from ciuic_operator.connections.agent_server.server import SPEED_CHECK_SECONDS
 from ciuic_operator.controller.move_permits import MovePermits
 from ciuic_operator.controller.observe import REJECTION_TTL_SECONDS
 from ciuic_operator.model.contact import Contact
@@ -33,7 +34,6 @@ from ciuic_operator.model.world import Job, Node, Pod, World
 from ciuic_operator.outputs.alerts.triggers import detect_alerts
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
 from ciuic_operator.pods.sizing import termination_grace_seconds
-from ciuic_operator.runtime.agent_server.server import SPEED_CHECK_SECONDS
 from ciuic_operator.watchdog.heartbeats import get_peer_slots
 from tests.sim.clock import EPOCH, Clock
 from tests.sim.invariants import Cause, InvariantChecker, Violation, identity

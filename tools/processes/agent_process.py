@@ -13,7 +13,7 @@ from msgspec import structs
 from ciuic.ipc import fork_points
 from ciuic.system.procfs import list_ancestors, list_descendants
 from ciuic_agent.ranks.cleanup import remove_unused_files
-from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
+from ciuic_api.aio.loop_guard import REPORT_FILE_ENV
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
@@ -28,9 +28,9 @@ LIBRARY_SEGMENTS = ("psm_*", "torch_*", "nccl-*", "deepspeed_allreduce_buffer*")
 STARTED_AT = time.time()
 """Older files belong to other programs of the user."""
 NO_HEARTBEAT_PROGRAM = (
-    "import os\nfrom ciuic_agent import bootstrap, operator_client, runtime\n"
+    "import os\nfrom ciuic_agent import bootstrap, main_loop, operator_client\n"
     "operator_client.REPORT_INTERVAL_SECONDS = operator_client.MAX_REPORT_INTERVAL_SECONDS = 3600.0\n"
-    "runtime.main(bootstrap.set_up_agent(os.environ))\n"
+    "main_loop.main(bootstrap.set_up_agent(os.environ))\n"
 )
 """This program runs an agent without periodic heartbeats, so every report is triggered by a change."""
 
@@ -96,7 +96,7 @@ class AgentProcess:
         program = NO_HEARTBEAT_PROGRAM if self.no_heartbeats else self.program
         self.process = launcher.start_python(
             ("-c", program) if program else ("-m", "ciuic_agent"),
-            preload="ciuic_agent.runtime",
+            preload="ciuic_agent.main_loop",
             environment=add_time_scale(environment),
             directory=self.working_directory or self.directory,
             log=self.directory / "agent.log",

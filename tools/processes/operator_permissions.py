@@ -10,7 +10,7 @@ from ciuic_api.records import RECORD_PLURAL
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.spec.job_class import CLASSES
 from ciuic_api.verdicts import NODE_RECORD_NAME, NODE_RECORDS
-from ciuic_operator.runtime.kube.client import CONFIG_MAPS, GROUPS, LABEL_WEBHOOK_NAME, NETWORK_POLICIES, WEBHOOKS
+from ciuic_operator.connections.kube.client import CONFIG_MAPS, GROUPS, LABEL_WEBHOOK_NAME, NETWORK_POLICIES, WEBHOOKS
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,8 +16,8 @@ from typing import Any
 
 import yaml
 
+from ciuic_api.aio.loop_guard import REPORT_FILE_ENV
 from ciuic_api.names import LEASE_NAMESPACE
-from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
 from tools.processes import launcher
 from tools.processes.api_server import ApiServer, free_ports
 from tools.processes.launcher import add_time_scale

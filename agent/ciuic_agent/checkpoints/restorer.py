@@ -19,7 +19,7 @@ from functools import partial
 
 from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.threads import run_in_thread
-from ciuic_api.runtime.tasks import spawn
+from ciuic_api.aio.tasks import spawn
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
 from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError

@@ -21,7 +21,7 @@ from ciuic_agent.diagnostics import collect
 from ciuic_agent.ranks.reporting import RankInfo
 from ciuic_agent.rdma.ports import describe_ports
 from ciuic_agent.threads import run_in_thread
-from ciuic_api.runtime.tasks import spawn
+from ciuic_api.aio.tasks import spawn
 from ciuic_api.wire.messages import Diagnostics, Stack
 from ciuic_store.redaction import redact_document
 from ciuic_store.repository import CheckpointRepository

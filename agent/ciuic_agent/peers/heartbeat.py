@@ -25,7 +25,7 @@ from ciuic_agent.peers.missing_files import check_exists
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.peers.transfer import LIMITS, PATH, ShardServer
 from ciuic_agent.threads import Wakeup, keep_running
-from ciuic_api.runtime import listener as http
+from ciuic_api.aio import listener as http
 from ciuic_api.wire.messages import Listener, Peer, PeerHealth
 
 logger = logging.getLogger(__name__)

@@ -19,9 +19,9 @@ from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.parts import copy_parts
 from ciuic_agent.peers.transfer import AUTH_SCHEME
 from ciuic_agent.threads import run_in_thread
+from ciuic_api.aio.logs import OnceLogger
+from ciuic_api.aio.tasks import spawn
 from ciuic_api.names import SPARE
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.tasks import spawn
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
 from ciuic_api.wire.messages import Directive, Listener

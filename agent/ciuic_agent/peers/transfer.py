@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ciuic_api.runtime.listener import Limits, ThreadedListener
+from ciuic_api.aio.listener import Limits, ThreadedListener
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import StoreUnreachableError

@@ -11,7 +11,7 @@ import psutil
 
 from ciuic.protocol.accelerators import parse_vendor
 from ciuic_agent.ranks.launch import find_interface_name, get_pod_address
-from ciuic_api.runtime.listener import Limits, ThreadedListener
+from ciuic_api.aio.listener import Limits, ThreadedListener
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables, get_subnet, match_interfaces
 from ciuic_api.wire.preflight import (

@@ -24,7 +24,7 @@ from ciuic_agent.preflight.trainer import check_trainer
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.rdma.selection import check_rdma
 from ciuic_agent.threads import run_in_thread
-from ciuic_api.runtime.tasks import spawn
+from ciuic_api.aio.tasks import spawn
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.interfaces import AUTO, build_interface_variables, find_counterpart
 from ciuic_api.wire.messages import Directive, GpuFault

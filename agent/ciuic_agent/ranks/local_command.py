@@ -36,7 +36,7 @@ from ciuic_agent.ranks.processes import (
     start_forwarding,
 )
 from ciuic_agent.ranks.reporting import RankInfo
-from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.wire.agent_config import AgentConfig, Attachment
 from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE, Directive
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from ciuic.protocol.named_values import MAX_VALUES, STANDARD_NAMES
 from ciuic_agent.ranks.exit_cause import KnownError, recognize_error
-from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.spec.patterns import Extractor, Matcher, compile_groups, compile_pattern, list_group_names
 from ciuic_api.wire.messages import LogObservation, LogPattern
 from ciuic_store.redaction import redact

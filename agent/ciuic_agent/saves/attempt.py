@@ -24,7 +24,7 @@ from ciuic_agent.saves.resume import ResumeObserver
 from ciuic_agent.saves.rules import UNKNOWN_VOLUME, Offer, View
 from ciuic_agent.saves.watcher import LARGE_MIRROR_BYTES, Watcher
 from ciuic_agent.threads import Worker
-from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import CheckpointUse, Finding, ScriptCheckpoint
 from ciuic_store.backends.base import StoreError, StoreUnreachableError

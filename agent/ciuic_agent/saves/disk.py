@@ -44,7 +44,7 @@ from ciuic_agent.ranks.caches import list_own_caches
 from ciuic_agent.saves.file_policy import Evidence
 from ciuic_agent.saves.patterns import find_container, find_match, is_within, is_within_any
 from ciuic_agent.saves.rules import UNKNOWN_VOLUME
-from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.parts import DEFAULT_MODE, CheckpointPart, FileVersion, SaveRecord, read_version, read_version_and_mode

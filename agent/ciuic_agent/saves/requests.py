@@ -12,7 +12,7 @@ from ciuic.ipc.attempt_directory import write_instruction
 from ciuic.ipc.processes import ProcessRecord, read_records
 from ciuic.ipc.save_requests import Orders, SaverState, StopSave
 from ciuic.system import procfs
-from ciuic_api.runtime.logs import OnceLogger
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.wire.messages import Directive, Finding, SaveReport
 
 logger = logging.getLogger(__name__)

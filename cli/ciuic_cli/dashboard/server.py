@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 from aiohttp import web
 
-from ciuic_api.runtime.tasks import spawn
+from ciuic_api.aio.tasks import spawn
 from ciuic_cli.common.console import adapt_commands
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.liveness import check_operator

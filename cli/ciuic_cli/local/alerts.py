@@ -6,11 +6,11 @@ from pathlib import Path
 
 from ciuic_api.names import localize_commands
 from ciuic_api.spec.loader import load_documents
+from ciuic_operator.connections.clock import system_time
 from ciuic_operator.model.receivers import Receiver, parse_receivers
 from ciuic_operator.outputs.alerts.model import Alert
 from ciuic_operator.outputs.alerts.redaction import Secrets, validate_secrets
 from ciuic_operator.outputs.alerts.sender import AlertSender
-from ciuic_operator.runtime.clock import system_time
 from deepseekjob.errors import ClientError
 from deepseekjob.manifests.validation import read_file
 

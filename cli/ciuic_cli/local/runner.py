@@ -27,14 +27,19 @@ from ciuic_agent.command_state import CommandState, read_state
 from ciuic_agent.guest import GuestAgent
 from ciuic_agent.reaper import Reaper
 from ciuic_api import names
+from ciuic_api.aio.tasks import race, wait_for_event
 from ciuic_api.reasons import Reason
-from ciuic_api.runtime.tasks import race, wait_for_event
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.status.problems import Problem
 from ciuic_api.wire import messages
 from ciuic_api.wire.agent_config import Attachment, StoreConfig
 from ciuic_operator import planner
+from ciuic_operator.connections.agent_server.auth import Claim, Peer, Refused
+from ciuic_operator.connections.agent_server.server import AgentServer
+from ciuic_operator.connections.clock import SteadyClock, system_time
+from ciuic_operator.connections.errors import NotFound
+from ciuic_operator.connections.tenant_limits import TenantLimits
 from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
 from ciuic_operator.model.status import is_blocked
 from ciuic_operator.model.world import Agent, LocalCommand, Node, Pod, World
@@ -43,11 +48,6 @@ from ciuic_operator.outputs.alerts.sender import AlertSender
 from ciuic_operator.outputs.records.recorder import Recorder
 from ciuic_operator.pods import sizing
 from ciuic_operator.pods.agent import Platform, build_agent_config
-from ciuic_operator.runtime.agent_server.auth import Claim, Peer, Refused
-from ciuic_operator.runtime.agent_server.server import AgentServer
-from ciuic_operator.runtime.clock import SteadyClock, system_time
-from ciuic_operator.runtime.errors import NotFound
-from ciuic_operator.runtime.tenant_limits import TenantLimits
 from ciuic_operator.watchdog.faults import find_faults
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.machine import NODE, RunDirectory

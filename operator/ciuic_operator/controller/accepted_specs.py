@@ -25,11 +25,11 @@ from dataclasses import replace
 from ciuic_api import records
 from ciuic_api.records import AcceptedSpec, RecordKind
 from ciuic_api.spec.job_class import ClassError, JobClass, awaits_class, pin_class, select_class
+from ciuic_operator.connections.errors import Conflict, KubeError, NotFound, Unavailable
+from ciuic_operator.connections.kube.client import JsonObject, Kube
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Job
-from ciuic_operator.runtime.errors import Conflict, KubeError, NotFound, Unavailable
-from ciuic_operator.runtime.kube.client import JsonObject, Kube
 
 from .job_cache import JobCache
 from .parse_job import ParsedJob, Refusal

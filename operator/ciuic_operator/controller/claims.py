@@ -15,9 +15,9 @@ from ciuic_api.names import OBJECT_NAME, Resource
 from ciuic_api.plurals import format_count
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.status.job import TERMINAL, Revision
+from ciuic_operator.connections.errors import Forbidden, KubeError, NotFound
+from ciuic_operator.connections.kube.client import JsonObject
 from ciuic_operator.model.world import NO_CLAIMS, Claims, Job
-from ciuic_operator.runtime.errors import Forbidden, KubeError, NotFound
-from ciuic_operator.runtime.kube.client import JsonObject
 
 GetObject = Callable[[Resource, str | None, str], Awaitable[JsonObject]]
 """Reads an object, given its resource, namespace and name."""

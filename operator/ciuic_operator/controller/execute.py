@@ -17,6 +17,21 @@ from typing import TypeVar
 from ciuic_api.names import LABEL_INCARNATION, LABEL_SLOT, POD_SECURITY_TEXT, SPARE, pod_name, slot_label
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.messages import Directive
+from ciuic_operator.connections.errors import (
+    AlreadyExists,
+    Conflict,
+    Forbidden,
+    Invalid,
+    KubeError,
+    NotFound,
+    RequestTimeout,
+    Unavailable,
+)
+from ciuic_operator.connections.kube.client import Kube
+from ciuic_operator.connections.kube.events import EventRecorder
+from ciuic_operator.connections.kube.flow_control import FairSemaphore
+from ciuic_operator.connections.kube.informer import ObjectCache
+from ciuic_operator.connections.kube.objects import PodRecord
 from ciuic_operator.model.plan import (
     Action,
     ChangeGroup,
@@ -33,21 +48,6 @@ from ciuic_operator.model.world import Job, World
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.pods.default_requests import remove_default_requests
 from ciuic_operator.pods.security import build_network_policy, explain_privileges
-from ciuic_operator.runtime.errors import (
-    AlreadyExists,
-    Conflict,
-    Forbidden,
-    Invalid,
-    KubeError,
-    NotFound,
-    RequestTimeout,
-    Unavailable,
-)
-from ciuic_operator.runtime.kube.client import Kube
-from ciuic_operator.runtime.kube.events import EventRecorder
-from ciuic_operator.runtime.kube.flow_control import FairSemaphore
-from ciuic_operator.runtime.kube.informer import ObjectCache
-from ciuic_operator.runtime.kube.objects import PodRecord
 
 from .job_cache import JobCache
 from .observe import CreationErrors

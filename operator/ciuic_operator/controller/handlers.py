@@ -20,8 +20,8 @@ import kopf
 import msgspec
 
 from ciuic_api import GROUP, PLURAL, VERSION
-from ciuic_operator.runtime.kube.client import JobKey
-from ciuic_operator.runtime.kube.transport import split_lines
+from ciuic_operator.connections.kube.client import JobKey
+from ciuic_operator.connections.kube.transport import split_lines
 
 from .job_cache import JobIntake
 

@@ -22,16 +22,16 @@ from typing import Any
 
 import msgspec
 
+from ciuic_api.aio.logs import OnceLogger
+from ciuic_api.aio.tasks import spawn
+from ciuic_api.aio.token_bucket import TokenBucket
 from ciuic_api.records import AcceptedSpec
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.tasks import spawn
-from ciuic_api.runtime.token_bucket import TokenBucket
 from ciuic_api.status.job import State, flatten_fields
+from ciuic_operator.connections.errors import KubeError, NotFound
+from ciuic_operator.connections.kube.client import ALL_NAMESPACES, JobKey
+from ciuic_operator.connections.kube.objects import PodRecord
 from ciuic_operator.model.finished_job import FinishedJob
 from ciuic_operator.model.world import Job
-from ciuic_operator.runtime.errors import KubeError, NotFound
-from ciuic_operator.runtime.kube.client import ALL_NAMESPACES, JobKey
-from ciuic_operator.runtime.kube.objects import PodRecord
 
 from .parse_job import ParsedJob, Refusal, SpecSource, parse
 from .run_grants import locate_run

@@ -5,6 +5,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
+from ciuic_operator.connections.kube.informer import ObjectCache
+from ciuic_operator.connections.kube.objects import ASCEND_NAMESPACE, AscendRecord, NodeRecord
 from ciuic_operator.model.node_signals import (
     DEFAULT_MAX_FLAGGED_PERCENT,
     NO_SIGNALS,
@@ -15,8 +17,6 @@ from ciuic_operator.model.node_signals import (
     sort_signals,
 )
 from ciuic_operator.model.world import Node, Pod
-from ciuic_operator.runtime.kube.informer import ObjectCache
-from ciuic_operator.runtime.kube.objects import ASCEND_NAMESPACE, AscendRecord, NodeRecord
 
 MAX_AVOIDED_NODES = 64
 """A new pod avoids at most this many flagged nodes, because each adds a term to its node affinity."""

@@ -16,13 +16,13 @@ from datetime import datetime
 
 from ciuic_api.schedulers.adapter import AnyScheduler
 from ciuic_api.status.job import JobStatus
+from ciuic_operator.connections.errors import KubeError, NotFound, Unavailable
+from ciuic_operator.connections.kube.client import JobKey, PodEvent
+from ciuic_operator.connections.kube.informer import ObjectCache
+from ciuic_operator.connections.kube.objects import MAX_MESSAGE_CHARACTERS, NodeRecord, PodRecord
 from ciuic_operator.model.receivers import Receiver
 from ciuic_operator.model.world import Agent, Job, Node, Pod, SchedulerState, World
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes
-from ciuic_operator.runtime.errors import KubeError, NotFound, Unavailable
-from ciuic_operator.runtime.kube.client import JobKey, PodEvent
-from ciuic_operator.runtime.kube.informer import ObjectCache
-from ciuic_operator.runtime.kube.objects import MAX_MESSAGE_CHARACTERS, NodeRecord, PodRecord
 
 from .claims import ClaimCache
 from .job_cache import JobCache

@@ -21,10 +21,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.tasks import wait_for_event
-from ciuic_operator.runtime.errors import Conflict, KubeError, LeaseLost, NotFound
-from ciuic_operator.runtime.kube.objects import PodRecord
+from ciuic_api.aio.logs import OnceLogger
+from ciuic_api.aio.tasks import wait_for_event
+from ciuic_operator.connections.errors import Conflict, KubeError, LeaseLost, NotFound
+from ciuic_operator.connections.kube.objects import PodRecord
 
 log = logging.getLogger(__name__)
 

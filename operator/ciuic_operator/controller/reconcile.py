@@ -28,17 +28,17 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from ciuic_api.aio.logs import OnceLogger
+from ciuic_api.aio.tasks import spawn, wait_for_event
 from ciuic_api.backoff import backoff_seconds
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.tasks import spawn, wait_for_event
 from ciuic_api.status.job import TERMINAL, JobStatus
+from ciuic_operator.connections.errors import Conflict, KubeError, LeaseLost, NotFound, Unavailable
+from ciuic_operator.connections.tenant_limits import NamespaceLimits, TenantLimits
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import seconds_since
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.planner.lifecycle.unmanaged import plan_unmanaged
-from ciuic_operator.runtime.errors import Conflict, KubeError, LeaseLost, NotFound, Unavailable
-from ciuic_operator.runtime.tenant_limits import NamespaceLimits, TenantLimits
 
 from .accepted_specs import CLASS_RETRY_SECONDS, AcceptedSpecs
 from .execute import Executor

@@ -17,18 +17,18 @@ from datetime import datetime
 import msgspec
 
 from ciuic_api import names
+from ciuic_api.aio.tasks import spawn
 from ciuic_api.names import Resource
-from ciuic_api.runtime.tasks import spawn
 from ciuic_api.schedulers import SCHEDULERS, encode_fixed_settings, find_topology
 from ciuic_api.schedulers.adapter import AnyScheduler, Context, Group, GroupOperation, ListObjects, SchedulerError
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.status.job import State
+from ciuic_operator.connections.errors import Conflict, Forbidden, Gone, Invalid, KubeError, NotFound
+from ciuic_operator.connections.kube.client import ALL_NAMESPACES, JsonObject, Kube, Page
+from ciuic_operator.connections.kube.informer import ObjectCache, Watch
+from ciuic_operator.connections.kube.objects import MAX_ANNOTATION_CHARACTERS
 from ciuic_operator.model.plan import ChangeGroup, CreatePod, PodBody
 from ciuic_operator.model.world import Job, SchedulerState
-from ciuic_operator.runtime.errors import Conflict, Forbidden, Gone, Invalid, KubeError, NotFound
-from ciuic_operator.runtime.kube.client import ALL_NAMESPACES, JsonObject, Kube, Page
-from ciuic_operator.runtime.kube.informer import ObjectCache, Watch
-from ciuic_operator.runtime.kube.objects import MAX_ANNOTATION_CHARACTERS
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST
 
-from ciuic_api.runtime.listener import Limits, Listener
-from ciuic_api.runtime.token_bucket import TokenBucket
+from ciuic_api.aio.listener import Limits, Listener
+from ciuic_api.aio.token_bucket import TokenBucket
 from ciuic_operator.outputs.metrics import Metrics
 
 STALL_TIMEOUT_SECONDS = 300.0

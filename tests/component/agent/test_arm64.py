@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
+from ciuic_api.aio.loop_guard import REPORT_FILE_ENV
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import request_start
 from tests.support import ROOT

@@ -15,7 +15,7 @@ class FakeMain(types.ModuleType):
         os.kill(os.getpid(), signal.SIGTERM)
         return lambda _, signals: print([signal.Signals(number).name for number in signals])
 sys.modules["ciuic_agent.bootstrap"] = types.SimpleNamespace(set_up_agent=lambda environ: None)
-sys.modules["ciuic_agent.runtime"] = FakeMain("main")
+sys.modules["ciuic_agent.main_loop"] = FakeMain("main")
 runpy.run_module("ciuic_agent", run_name="__main__")
 """
 BLOCKING_DNS = """

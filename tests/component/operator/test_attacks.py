@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 
 from ciuic_api.wire.messages import AgentState
-from ciuic_operator.runtime import label_webhook
+from ciuic_operator.connections import label_webhook
 from tests.support.attacks.objects import create_large_objects, editing_jobs
 from tests.support.attacks.sockets import Ports, attacking
 from tests.support.processes.live_job import LiveJob

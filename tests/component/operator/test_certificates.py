@@ -20,18 +20,18 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from ciuic_api.names import ANNOTATION_AGENT_SERVER_CA
 from ciuic_api.wire.agent_config import create_tls_context
-from ciuic_operator.runtime.agent_server.certificates import (
+from ciuic_operator.connections.agent_server.certificates import (
     LIFETIME,
     KeyPair,
     build_credentials,
     issue_server_certificate,
     make_authority,
 )
-from ciuic_operator.runtime.agent_server.rotation import MAX_OVERLAP_PERIODS, CertificateRotator
-from ciuic_operator.runtime.errors import Forbidden, OperatorError
-from ciuic_operator.runtime.kube.client import Kube
-from ciuic_operator.runtime.kube.objects import PodRecord, hash_ca_bundle
-from ciuic_operator.runtime.settings import Settings
+from ciuic_operator.connections.agent_server.rotation import MAX_OVERLAP_PERIODS, CertificateRotator
+from ciuic_operator.connections.errors import Forbidden, OperatorError
+from ciuic_operator.connections.kube.client import Kube
+from ciuic_operator.connections.kube.objects import PodRecord, hash_ca_bundle
+from ciuic_operator.connections.settings import Settings
 from tests.support.processes.live_job import LiveJob
 from tools.processes.api_server import ApiServer
 from tools.processes.jobs import read_ca_bundle

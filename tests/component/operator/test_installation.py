@@ -15,7 +15,7 @@ import yaml
 
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
-from ciuic_operator.runtime.kube.client import LABEL_WEBHOOK_NAME
+from ciuic_operator.connections.kube.client import LABEL_WEBHOOK_NAME
 from deepseekjob import Task
 from deepseekjob.project.datasets import plan_datasets
 from tests.support import ROOT

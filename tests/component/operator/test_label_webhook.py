@@ -11,10 +11,14 @@ import aiohttp
 import pytest
 
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
-from ciuic_operator.runtime import label_webhook
-from ciuic_operator.runtime.agent_server.certificates import issue_server_certificate, make_authority, server_context
-from ciuic_operator.runtime.kube.client import LABEL_WEBHOOK_NAME, Kube
-from ciuic_operator.runtime.kube.transport import Transport
+from ciuic_operator.connections import label_webhook
+from ciuic_operator.connections.agent_server.certificates import (
+    issue_server_certificate,
+    make_authority,
+    server_context,
+)
+from ciuic_operator.connections.kube.client import LABEL_WEBHOOK_NAME, Kube
+from ciuic_operator.connections.kube.transport import Transport
 from tools.processes.api_server import ApiServer, free_ports
 from tools.processes.waiting import eventually
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from ciuic_api.aio.loop_guard import REPORT_FILE_ENV
 from ciuic_api.names import LABEL_LEADER, LEASE_NAME, LEASE_NAMESPACE
-from ciuic_api.runtime.loop_guard import REPORT_FILE_ENV
 from ciuic_api.wire.messages import AgentState
 from deepseekjob.cluster import kube
 from deepseekjob.cluster.records import read_failures, read_history, read_ranks

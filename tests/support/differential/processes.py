@@ -34,7 +34,7 @@ BUCKET = "checkpoints"
 LATE_SECONDS = 40
 LATE_AGENT = """
 import os, time
-from ciuic_agent import bootstrap, runtime
+from ciuic_agent import bootstrap, main_loop
 from ciuic_agent.saves.restore import JointRestore
 run = JointRestore.run
 def run_slowly(self, **options):
@@ -43,7 +43,7 @@ def run_slowly(self, **options):
         print("this pod starts late", flush=True)
         time.sleep({seconds})
 JointRestore.run = run_slowly
-runtime.main(bootstrap.set_up_agent(os.environ))
+main_loop.main(bootstrap.set_up_agent(os.environ))
 """
 """Delays a pod as a large restore does. Starting its agent late would not do, because all pods would wait for it."""
 

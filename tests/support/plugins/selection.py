@@ -56,7 +56,7 @@ LINUX_PATHS = (
     "tests/unit/operator/api/test_accelerators.py",
     "tests/unit/operator/test_hang_attribution_gpu.py",
     "tests/unit/test_named_metrics.py",
-    "tests/unit/test_runtime.py",
+    "tests/unit/test_aio.py",
     "tests/unit/test_script_progress.py",
     "tests/unit/tools/test_benchmarks.py",
     "tests/unit/tools/test_comparison.py",

@@ -7,7 +7,7 @@ import pytest
 
 from ciuic_agent.ranks.processes import RankProcess, start_forwarding
 from ciuic_agent.threads import Worker, keep_running
-from ciuic_api.runtime.tasks import describe_failure
+from ciuic_api.aio.tasks import describe_failure
 from tools.processes.waiting import eventually
 
 

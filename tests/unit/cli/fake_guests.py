@@ -24,9 +24,9 @@ from ciuic_cli.local.manifest import LocalJob
 from ciuic_cli.local.run import open_run
 from ciuic_cli.local.runner import Runner
 from ciuic_operator import planner
+from ciuic_operator.connections.agent_server.server import AgentServer
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import Agent, World
-from ciuic_operator.runtime.agent_server.server import AgentServer
 from ciuic_store.backends.factory import open_store
 from ciuic_store.claims import ClaimLog
 from deepseekjob.cluster.machine import Machine, find_root

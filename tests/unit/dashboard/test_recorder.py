@@ -12,10 +12,10 @@ from ciuic_api import history, records
 from ciuic_api.records import Failures, History, RankTable, RecordKind, Sample
 from ciuic_api.status.job import Failure, JobStatus, State
 from ciuic_api.wire.messages import Diagnostics, GpuUsage, Metrics, RankOutput, RankState, Report, Stack
+from ciuic_operator.connections.errors import NotFound, Unavailable
+from ciuic_operator.connections.kube.client import Kube
 from ciuic_operator.model.world import World
 from ciuic_operator.outputs.records.recorder import BYTES_PER_SECOND, WRITES_PER_SECOND, Recorder
-from ciuic_operator.runtime.errors import NotFound, Unavailable
-from ciuic_operator.runtime.kube.client import Kube
 from tests.support import builders as b
 
 T = TypeVar("T")

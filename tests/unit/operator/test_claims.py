@@ -7,11 +7,11 @@ import pytest
 
 from ciuic_api.names import Resource
 from ciuic_api.schedulers.kueue import KUEUE
+from ciuic_operator.connections.errors import NotFound, Unavailable
 from ciuic_operator.controller.claims import REFRESH_SECONDS, ClaimCache
 from ciuic_operator.model.world import NO_CLAIMS, Claims, Job
 from ciuic_operator.planner.placement.quota import covers_new_pods
 from ciuic_operator.pods.builder import build_common_pod
-from ciuic_operator.runtime.errors import NotFound, Unavailable
 from tests.unit.operator.scheduled_jobs import admit, make_job
 
 CLAIMED = Claims(has_accelerators=True)

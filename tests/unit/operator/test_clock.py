@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
-from ciuic_operator.runtime.clock import SteadyClock
+from ciuic_operator.connections.clock import SteadyClock
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 

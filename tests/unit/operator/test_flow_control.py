@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from ciuic_api.runtime.token_bucket import TokenBucket
-from ciuic_operator.runtime.kube.flow_control import FairSemaphore
+from ciuic_api.aio.token_bucket import TokenBucket
+from ciuic_operator.connections.kube.flow_control import FairSemaphore
 
 
 async def use(semaphore: FairSemaphore, tenant: str, served: list[str]) -> None:

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 
 from ciuic_api import names
 from ciuic_api.spec.validation import MAX_METADATA_BYTES, MAX_METADATA_ENTRIES
+from ciuic_operator.connections.errors import ResponseTooLarge
+from ciuic_operator.connections.kube.client import MAX_PAGE_BYTES, PODS, Kube
+from ciuic_operator.connections.kube.objects import ASCEND_DEVICES_ANNOTATION, parse_pod
+from ciuic_operator.connections.kube.transport import Query
 from ciuic_operator.controller.parse_job import parse
-from ciuic_operator.runtime.errors import ResponseTooLarge
-from ciuic_operator.runtime.kube.client import MAX_PAGE_BYTES, PODS, Kube
-from ciuic_operator.runtime.kube.objects import ASCEND_DEVICES_ANNOTATION, parse_pod
-from ciuic_operator.runtime.kube.transport import Query
 from tests.support.attacks.objects import CASE_FOLDING_PATTERN, JOB_BUILDERS, OBJECT_BYTES
 from tests.support.kube_objects import job_body, pod_body
 

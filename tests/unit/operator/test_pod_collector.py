@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
+from ciuic_operator.connections.kube.objects import PodRecord
 from ciuic_operator.controller import pod_collector
 from ciuic_operator.controller.pod_collector import Removal, decide_removal
-from ciuic_operator.runtime.kube.objects import PodRecord
 from tests.support.builders import NOW, pod
 
 

@@ -2,9 +2,9 @@
 
 from unittest.mock import AsyncMock, Mock
 
+from ciuic_operator.connections.errors import Forbidden
 from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache
-from ciuic_operator.runtime.errors import Forbidden
 from tests.support.builders import job, status
 
 

@@ -12,8 +12,8 @@ from typing import Protocol
 
 import aiohttp
 
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.tasks import wait_for_event
+from ciuic_api.aio.logs import OnceLogger
+from ciuic_api.aio.tasks import wait_for_event
 from ciuic_operator.model.receivers import Receiver
 from ciuic_operator.outputs.alerts.formats.http import DeliveryResult, DeliveryStatus, Request, Response
 

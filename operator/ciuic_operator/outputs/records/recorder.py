@@ -15,13 +15,13 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from ciuic_api import history, records
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.records import AttemptStart, Commit, Failures, GpuSample, History, Incident, RecordKind, Sample
-from ciuic_api.runtime.logs import OnceLogger
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.wire.messages import Report
+from ciuic_operator.connections.errors import Invalid, KubeError, LeaseLost, NotFound
 from ciuic_operator.model.status import parse_time
 from ciuic_operator.model.world import Agent, World, get_counting_origin
-from ciuic_operator.runtime.errors import Invalid, KubeError, LeaseLost, NotFound
 
 from . import incidents
 from .ranks import build_rank_table

@@ -11,8 +11,8 @@ import logging
 from collections.abc import Callable
 from datetime import datetime
 
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.tasks import wait_for_event
+from ciuic_api.aio.logs import OnceLogger
+from ciuic_api.aio.tasks import wait_for_event
 from ciuic_api.status.job import JobStatus
 from ciuic_api.verdicts import (
     NODE_RECORD_KIND,
@@ -22,9 +22,9 @@ from ciuic_api.verdicts import (
     build_node_record,
     parse_node_record,
 )
+from ciuic_operator.connections.errors import Conflict, KubeError, LeaseLost
+from ciuic_operator.connections.kube.client import Kube
 from ciuic_operator.model.world import World
-from ciuic_operator.runtime.errors import Conflict, KubeError, LeaseLost
-from ciuic_operator.runtime.kube.client import Kube
 
 from .verdicts import find_verdicts, select_bad_nodes, update_record
 

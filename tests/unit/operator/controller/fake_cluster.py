@@ -12,17 +12,17 @@ import msgspec
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import Directive
+from ciuic_operator.connections.errors import AlreadyExists, Conflict, NotFound
+from ciuic_operator.connections.kube.client import Kube
+from ciuic_operator.connections.kube.events import EventRecorder
+from ciuic_operator.connections.kube.informer import ObjectCache
+from ciuic_operator.connections.kube.objects import PodRecord, parse_pod
 from ciuic_operator.controller.execute import Executor
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.observe import CreationErrors
 from ciuic_operator.model.plan import Action, Plan
 from ciuic_operator.model.world import Job, World
 from ciuic_operator.outputs.metrics import Metrics
-from ciuic_operator.runtime.errors import AlreadyExists, Conflict, NotFound
-from ciuic_operator.runtime.kube.client import Kube
-from ciuic_operator.runtime.kube.events import EventRecorder
-from ciuic_operator.runtime.kube.informer import ObjectCache
-from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
 from tests.support.kube_objects import job_body, pod_body
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)

@@ -12,6 +12,8 @@ from ciuic_api.schedulers.adapter import Eviction, Group, GroupOperation
 from ciuic_api.schedulers.kueue import KUEUE
 from ciuic_api.status.job import JobStatus, State
 from ciuic_operator import planner
+from ciuic_operator.connections.errors import Forbidden, NotFound, Unavailable
+from ciuic_operator.connections.kube.client import Kube
 from ciuic_operator.controller.accepted_specs import RETRY_SECONDS, AcceptedSpecs
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.parse_job import ParsedJob, parse
@@ -20,8 +22,6 @@ from ciuic_operator.model.plan import ChangeGroup, CreatePod, DeletePod, Plan
 from ciuic_operator.model.status import update_last_failure, update_status
 from ciuic_operator.model.world import SchedulerState
 from ciuic_operator.planner.lifecycle.unmanaged import plan_unmanaged
-from ciuic_operator.runtime.errors import Forbidden, NotFound, Unavailable
-from ciuic_operator.runtime.kube.client import Kube
 from tests.support import builders
 from tests.support.builders import PODS, get_warning_text, world
 from tests.support.kube_objects import job_body

@@ -12,16 +12,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, RestartCounts, SlowRank, State
 from ciuic_api.wire.messages import AgentState, Report
 from ciuic_operator import planner
-from ciuic_operator.controller.execute import (
-    CREATION_BUDGET_SECONDS,
-    MAX_CONCURRENT_CREATIONS,
-    PROGRESS_SECONDS,
-    TRANSITION_SECONDS,
-    StatusRejectedError,
-)
-from ciuic_operator.model.plan import CreatePod, DeleteJob, DeletePod, EmitEvent, Plan, PromoteSpare
-from ciuic_operator.model.world import Agent
-from ciuic_operator.runtime.errors import (
+from ciuic_operator.connections.errors import (
     AlreadyExists,
     Conflict,
     Forbidden,
@@ -31,8 +22,17 @@ from ciuic_operator.runtime.errors import (
     RequestTimeout,
     Unavailable,
 )
-from ciuic_operator.runtime.kube import events
-from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
+from ciuic_operator.connections.kube import events
+from ciuic_operator.connections.kube.objects import PodRecord, parse_pod
+from ciuic_operator.controller.execute import (
+    CREATION_BUDGET_SECONDS,
+    MAX_CONCURRENT_CREATIONS,
+    PROGRESS_SECONDS,
+    TRANSITION_SECONDS,
+    StatusRejectedError,
+)
+from ciuic_operator.model.plan import CreatePod, DeleteJob, DeletePod, EmitEvent, Plan, PromoteSpare
+from ciuic_operator.model.world import Agent
 from tests.support.kube_objects import job_body, pod_body
 from tests.unit.operator.controller.fake_cluster import Cluster, plan
 

@@ -8,11 +8,11 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from ciuic_operator.connections.errors import NotFound, Unavailable
+from ciuic_operator.connections.kube.client import JobKey
 from ciuic_operator.controller.job_cache import RESYNC_SECONDS, JobCache, JobIntake, Resync
 from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.outputs.metrics import Metrics
-from ciuic_operator.runtime.errors import NotFound, Unavailable
-from ciuic_operator.runtime.kube.client import JobKey
 from tests.support.kube_objects import job_body
 from tools.processes.waiting import eventually
 

@@ -10,6 +10,10 @@ import pytest
 
 from ciuic_api.names import NO_SLOT
 from ciuic_api.wire.messages import AgentState, GpuFault, Owner, Report, RunState, StoreState
+from ciuic_operator.connections.errors import KubeError, NotFound, Unavailable
+from ciuic_operator.connections.kube.client import JobKey, PodEvent
+from ciuic_operator.connections.kube.informer import ObjectCache
+from ciuic_operator.connections.kube.objects import POD_INDEXES, NodeRecord, PodRecord, parse_pod
 from ciuic_operator.controller.claims import ClaimCache
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.move_permits import MovePermits
@@ -25,10 +29,6 @@ from ciuic_operator.controller.observe import (
 from ciuic_operator.model.receivers import Receiver, ReceiverType
 from ciuic_operator.model.status import timestamp
 from ciuic_operator.model.world import Agent, Node
-from ciuic_operator.runtime.errors import KubeError, NotFound, Unavailable
-from ciuic_operator.runtime.kube.client import JobKey, PodEvent
-from ciuic_operator.runtime.kube.informer import ObjectCache
-from ciuic_operator.runtime.kube.objects import POD_INDEXES, NodeRecord, PodRecord, parse_pod
 from tests.support.kube_objects import job_body, pod_body
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)

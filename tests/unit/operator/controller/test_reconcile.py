@@ -11,6 +11,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from ciuic_api.reasons import Reason
+from ciuic_operator.connections import tenant_limits
+from ciuic_operator.connections.errors import Conflict, LeaseLost, NotFound, Unavailable
+from ciuic_operator.connections.tenant_limits import TenantLimits
 from ciuic_operator.controller import reconcile
 from ciuic_operator.controller.accepted_specs import AcceptedSpecs
 from ciuic_operator.controller.execute import Executor
@@ -21,9 +24,6 @@ from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.outputs import probes
 from ciuic_operator.outputs.metrics import Metrics
-from ciuic_operator.runtime import tenant_limits
-from ciuic_operator.runtime.errors import Conflict, LeaseLost, NotFound, Unavailable
-from ciuic_operator.runtime.tenant_limits import TenantLimits
 from tests.support.builders import pod
 from tests.support.kube_objects import job_body
 from tools.processes.waiting import eventually

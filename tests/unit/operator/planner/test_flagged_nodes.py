@@ -9,15 +9,21 @@ from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
 from ciuic_operator import planner
+from ciuic_operator.connections.kube.informer import ObjectCache
+from ciuic_operator.connections.kube.objects import (
+    AscendRecord,
+    NodeRecord,
+    parse_ascend_devices,
+    parse_node,
+    parse_pod,
+)
+from ciuic_operator.connections.settings import SettingsError, from_environment
 from ciuic_operator.controller.node_health import NodeHealth
 from ciuic_operator.model.node_signals import Response, SignalTable, parse_signal_table
 from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.planner.placement.flagged_nodes import should_leave_now
 from ciuic_operator.planner.placement.node_exclusion import needs_free_nodes, relax_exclusions
-from ciuic_operator.runtime.kube.informer import ObjectCache
-from ciuic_operator.runtime.kube.objects import AscendRecord, NodeRecord, parse_ascend_devices, parse_node, parse_pod
-from ciuic_operator.runtime.settings import SettingsError, from_environment
 from tests.support.builders import (
     PODS,
     get_warning_text,

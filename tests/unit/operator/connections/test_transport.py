@@ -9,7 +9,7 @@ from aiohttp import web
 from kubernetes.aio.client.api_client import ApiClient
 from kubernetes.aio.client.configuration import Configuration
 
-from ciuic_operator.runtime.errors import (
+from ciuic_operator.connections.errors import (
     AlreadyExists,
     Conflict,
     Forbidden,
@@ -22,7 +22,7 @@ from ciuic_operator.runtime.errors import (
     Unavailable,
     WatchTimeout,
 )
-from ciuic_operator.runtime.kube.transport import MAX_CONCURRENT_REQUESTS, Transport
+from ciuic_operator.connections.kube.transport import MAX_CONCURRENT_REQUESTS, Transport
 from tools.processes.waiting import eventually
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
@@ -84,7 +84,9 @@ async def test_in_cluster_client_ignores_proxy_variables(
     monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:9")
     monkeypatch.delenv("NO_PROXY", raising=False)
     monkeypatch.delenv("no_proxy", raising=False)
-    monkeypatch.setattr("ciuic_operator.runtime.kube.transport.kubernetes_config.load_incluster_config", as_in_a_pod)
+    monkeypatch.setattr(
+        "ciuic_operator.connections.kube.transport.kubernetes_config.load_incluster_config", as_in_a_pod
+    )
     transport = await Transport.connect(None)
     assert await transport.call("GET", "/x") == b"well"
     await transport.close()

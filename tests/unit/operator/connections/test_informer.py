@@ -10,10 +10,10 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from ciuic_operator.runtime.errors import Gone, Unavailable, WatchTimeout
-from ciuic_operator.runtime.kube.client import ListMeta, Page
-from ciuic_operator.runtime.kube.informer import MAX_UNOWNED_PER_NAMESPACE, ObjectCache, Watch
-from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
+from ciuic_operator.connections.errors import Gone, Unavailable, WatchTimeout
+from ciuic_operator.connections.kube.client import ListMeta, Page
+from ciuic_operator.connections.kube.informer import MAX_UNOWNED_PER_NAMESPACE, ObjectCache, Watch
+from ciuic_operator.connections.kube.objects import PodRecord, parse_pod
 from tools.processes.waiting import eventually
 
 Change = tuple[str | None, str | None]

@@ -10,9 +10,9 @@ from typing import Any, cast
 
 import pytest
 
-from ciuic_operator.runtime.errors import AlreadyExists, Conflict, Forbidden, LeaseRefused, Unavailable
-from ciuic_operator.runtime.kube.client import Kube
-from ciuic_operator.runtime.kube.leader_election import Lease
+from ciuic_operator.connections.errors import AlreadyExists, Conflict, Forbidden, LeaseRefused, Unavailable
+from ciuic_operator.connections.kube.client import Kube
+from ciuic_operator.connections.kube.leader_election import Lease
 from tools.processes.waiting import eventually
 
 SECONDS = 0.5

@@ -14,11 +14,11 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 
 from ciuic_api import API_VERSION, KIND
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.reasons import Reason
-from ciuic_api.runtime.logs import OnceLogger
+from ciuic_operator.connections.errors import AlreadyExists, Forbidden, Invalid, NotFound, OperatorError
 from ciuic_operator.model.status import timestamp
 from ciuic_operator.model.world import Job
-from ciuic_operator.runtime.errors import AlreadyExists, Forbidden, Invalid, NotFound, OperatorError
 
 from .client import JsonObject
 

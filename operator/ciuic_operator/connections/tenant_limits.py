@@ -9,7 +9,7 @@ import functools
 import time
 from collections.abc import Callable
 
-from ciuic_api.runtime.token_bucket import TokenBucket
+from ciuic_api.aio.token_bucket import TokenBucket
 from ciuic_api.wire.messages import MAX_REPORT_BYTES, REPORT_INTERVAL_SECONDS
 
 REPORT_BYTES_PER_SECOND = 16 * 1024**2

@@ -16,15 +16,15 @@ from ciuic.protocol.phases import Phase
 from ciuic_api.wire import messages, pacing
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogObservation, Metrics, RankState, Report
-from ciuic_operator.runtime.agent_server import certificates, server
-from ciuic_operator.runtime.agent_server.auth import Claim, Peer, Refused
-from ciuic_operator.runtime.agent_server.server import (
+from ciuic_operator.connections.agent_server import certificates, server
+from ciuic_operator.connections.agent_server.auth import Claim, Peer, Refused
+from ciuic_operator.connections.agent_server.server import (
     CLOSE_MALFORMED,
     CLOSE_REFUSED,
     CLOSE_REPLACED_CONNECTION,
     AgentServer,
 )
-from ciuic_operator.runtime.tenant_limits import TenantLimits
+from ciuic_operator.connections.tenant_limits import TenantLimits
 from tests.support.builders import training_report
 from tools.processes.waiting import eventually
 

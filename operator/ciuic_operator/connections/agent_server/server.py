@@ -21,15 +21,15 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
-from ciuic_api.runtime.listener import Connection, Limits, Listener
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.tasks import spawn
+from ciuic_api.aio.listener import Connection, Limits, Listener
+from ciuic_api.aio.logs import OnceLogger
+from ciuic_api.aio.tasks import spawn
 from ciuic_api.wire import messages, pacing
 from ciuic_api.wire.limits import UnknownMessageError
 from ciuic_api.wire.messages import Directive, Report
+from ciuic_operator.connections.tenant_limits import PodLimit, RateLimit, TenantLimits
 from ciuic_operator.model.contact import Contact
 from ciuic_operator.model.world import Agent
-from ciuic_operator.runtime.tenant_limits import PodLimit, RateLimit, TenantLimits
 
 from .auth import Claim, Peer, Refused, Replaced
 

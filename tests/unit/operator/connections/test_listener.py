@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 import pytest
 from aiohttp import web
 
-from ciuic_api.runtime import listener
-from ciuic_api.runtime.listener import Connection, Limits, Listener
+from ciuic_api.aio import listener
+from ciuic_api.aio.listener import Connection, Limits, Listener
 from tools.processes.waiting import eventually
 
 LIMITS = Limits(

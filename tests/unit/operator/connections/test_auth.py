@@ -8,9 +8,7 @@ import msgspec
 import pytest
 
 from ciuic_api.names import NO_SLOT, SPARE, token_audience
-from ciuic_operator.controller.parse_job import parse
-from ciuic_operator.model.world import Job
-from ciuic_operator.runtime.agent_server.auth import (
+from ciuic_operator.connections.agent_server.auth import (
     FAILURE_BURST,
     JOB_SYNC_SECONDS,
     MAX_CONCURRENT_REVIEWS,
@@ -20,8 +18,10 @@ from ciuic_operator.runtime.agent_server.auth import (
     Refused,
     Replaced,
 )
-from ciuic_operator.runtime.errors import Unavailable
-from ciuic_operator.runtime.kube.objects import PodRecord, parse_pod
+from ciuic_operator.connections.errors import Unavailable
+from ciuic_operator.connections.kube.objects import PodRecord, parse_pod
+from ciuic_operator.controller.parse_job import parse
+from ciuic_operator.model.world import Job
 from tests.support.kube_objects import job_body, pod_body, pod_token
 
 CLAIM = Claim(namespace="team", job="tiny", job_uid="u", token=pod_token("uid-tiny-0-0"), remote="10.0.0.1")

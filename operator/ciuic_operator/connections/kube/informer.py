@@ -18,9 +18,9 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.backoff import backoff_seconds
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_operator.runtime.errors import Forbidden, Gone, KubeError, Unavailable, WatchTimeout
+from ciuic_operator.connections.errors import Forbidden, Gone, KubeError, Unavailable, WatchTimeout
 
 from .client import ALL_NAMESPACES, Page
 

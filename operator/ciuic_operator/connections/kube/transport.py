@@ -14,7 +14,7 @@ from kubernetes.aio import config as kubernetes_config
 from kubernetes.aio.client.api_client import ApiClient
 from kubernetes.aio.client.configuration import Configuration
 
-from ciuic_operator.runtime.errors import (
+from ciuic_operator.connections.errors import (
     AlreadyExists,
     Conflict,
     Forbidden,

@@ -13,11 +13,11 @@ from collections.abc import Callable
 import msgspec
 from aiohttp import web
 
+from ciuic_api.aio.listener import Limits, Listener
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
-from ciuic_api.runtime.listener import Limits, Listener
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_operator.runtime.errors import OperatorError
-from ciuic_operator.runtime.kube.client import LABEL_WEBHOOK_NAME, JsonObject, Kube, format_label_pointer
+from ciuic_operator.connections.errors import OperatorError
+from ciuic_operator.connections.kube.client import LABEL_WEBHOOK_NAME, JsonObject, Kube, format_label_pointer
 
 log = logging.getLogger(__name__)
 

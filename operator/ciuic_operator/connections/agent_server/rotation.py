@@ -33,13 +33,13 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.names import ANNOTATION_AGENT_SERVER_CA
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_operator.runtime.clock import system_time
-from ciuic_operator.runtime.errors import NotFound, OperatorError
-from ciuic_operator.runtime.kube.client import JsonObject, Kube
-from ciuic_operator.runtime.kube.objects import PodRecord, hash_ca_bundle
-from ciuic_operator.runtime.settings import Settings
+from ciuic_operator.connections.clock import system_time
+from ciuic_operator.connections.errors import NotFound, OperatorError
+from ciuic_operator.connections.kube.client import JsonObject, Kube
+from ciuic_operator.connections.kube.objects import PodRecord, hash_ca_bundle
+from ciuic_operator.connections.settings import Settings
 
 from .certificates import (
     Credentials,

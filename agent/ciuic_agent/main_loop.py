@@ -54,9 +54,9 @@ from ciuic_agent.publication import ResultPublication
 from ciuic_agent.ranks.reporting import StartupState, decode_rank_message
 from ciuic_agent.reporter import Reporter
 from ciuic_agent.threads import Wakeup, keep_running
+from ciuic_api.aio.loop_guard import guard_loop_if_requested
+from ciuic_api.aio.tasks import describe_failure
 from ciuic_api.names import SPARE
-from ciuic_api.runtime.loop_guard import guard_loop_if_requested
-from ciuic_api.runtime.tasks import describe_failure
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Directive, Report
 
@@ -70,7 +70,7 @@ FAST_POLL_SECONDS = 0.05
 """The poll interval until the first step completes, and while the last output of an exited rank is being read."""
 
 
-class Runtime:
+class MainLoop:
     """Drives the supervisor with directives, signals and rank messages. Create it inside the running event loop."""
 
     def __init__(self, setup: AgentSetup, archiver: Archiver | None) -> None:
@@ -238,21 +238,21 @@ def _is_stale(directive: Directive, current: Directive) -> bool:
 
 async def serve(setup: AgentSetup, token_path: Path, early_signals: Sequence[int], archiver: Archiver | None) -> int:
     """Run the agent until it must exit, send a final report and return the exit code."""
-    runtime = Runtime(setup, archiver)
+    main_loop = MainLoop(setup, archiver)
     guard_loop_if_requested()
     client = OperatorClient(
         setup.config,
         token_path,
-        runtime.build_report,
-        runtime.handle_directive,
-        is_terminating=lambda: runtime.pod.is_terminating,
-        before_report=runtime.runner.investigate_failure,
-        on_replaced=runtime.handle_replacement,
+        main_loop.build_report,
+        main_loop.handle_directive,
+        is_terminating=lambda: main_loop.pod.is_terminating,
+        before_report=main_loop.runner.investigate_failure,
+        on_replaced=main_loop.handle_replacement,
     )
     connection = keep_running("operator connection", client.run)
     try:
-        code = await runtime.run(client.request_report, early_signals)
-        runtime.build_report()  # The archive needs the job's outcome even if the operator is not connected.
+        code = await main_loop.run(client.request_report, early_signals)
+        main_loop.build_report()  # The archive needs the job's outcome even if the operator is not connected.
         await client.send_final_report(FLUSH_TIMEOUT_SECONDS)
         if code != supervisor.RESTART_EXIT_CODE and await client.announce_exit(ANNOUNCE_TIMEOUT_SECONDS):
             await asyncio.to_thread(_free_snapshots, setup.launcher.memory_dir)

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 import pytest
 
+from ciuic_api.aio.logs import OnceLogger
+from ciuic_api.aio.loop_guard import LoopGuard
+from ciuic_api.aio.tasks import describe_failure, race, spawn, wait_for_failure
 from ciuic_api.backoff import backoff_seconds
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_api.runtime.loop_guard import LoopGuard
-from ciuic_api.runtime.tasks import describe_failure, race, spawn, wait_for_failure
 
 
 def test_backoff_doubles_up_to_its_limit() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ciuic_operator.runtime.settings import Settings, SettingsError, from_environment
+from ciuic_operator.connections.settings import Settings, SettingsError, from_environment
 
 
 def test_an_empty_environment_has_all_defaults() -> None:

@@ -35,10 +35,10 @@ from datetime import UTC
 from functools import partial
 from typing import Any, TypeVar
 
+from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.names import LEASE_NAME, LEASE_NAMESPACE
-from ciuic_api.runtime.logs import OnceLogger
-from ciuic_operator.runtime.clock import system_time
-from ciuic_operator.runtime.errors import AlreadyExists, Conflict, KubeError, LeaseRefused, NotFound
+from ciuic_operator.connections.clock import system_time
+from ciuic_operator.connections.errors import AlreadyExists, Conflict, KubeError, LeaseRefused, NotFound
 
 from .client import JsonObject, Kube
 

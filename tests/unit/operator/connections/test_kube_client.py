@@ -14,10 +14,10 @@ from ciuic_api.records import RECORD_PLURAL, History, RecordKind, build_record
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schedulers.kueue import KUEUE
 from ciuic_api.stored_status import pack_status
-from ciuic_operator.runtime.errors import LeaseLost, NotFound
-from ciuic_operator.runtime.kube import client
-from ciuic_operator.runtime.kube.client import NODES, PODS, Kube
-from ciuic_operator.runtime.kube.transport import CALL_SECONDS, Query, Transport
+from ciuic_operator.connections.errors import LeaseLost, NotFound
+from ciuic_operator.connections.kube import client
+from ciuic_operator.connections.kube.client import NODES, PODS, Kube
+from ciuic_operator.connections.kube.transport import CALL_SECONDS, Query, Transport
 from tools.processes.operator_permissions import RULES
 
 POD = {"metadata": {"name": "p", "uid": "u", "resourceVersion": "1"}}

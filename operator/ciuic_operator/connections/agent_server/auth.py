@@ -14,12 +14,12 @@ from typing import TypeVar
 
 import msgspec
 
+from ciuic_api.aio.token_bucket import TokenBucket
 from ciuic_api.names import NO_SLOT, SPARE, token_audience
-from ciuic_api.runtime.token_bucket import TokenBucket
+from ciuic_operator.connections.errors import KubeError, OperatorError
+from ciuic_operator.connections.kube.flow_control import FairSemaphore
+from ciuic_operator.connections.kube.objects import PodRecord
 from ciuic_operator.model.world import Job
-from ciuic_operator.runtime.errors import KubeError, OperatorError
-from ciuic_operator.runtime.kube.flow_control import FairSemaphore
-from ciuic_operator.runtime.kube.objects import PodRecord
 
 POD_UID = "authentication.kubernetes.io/pod-uid"
 REVIEW_SECONDS = 30.0

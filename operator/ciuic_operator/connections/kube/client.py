@@ -5,7 +5,7 @@ Invariants:
 - Each write first checks that this process still holds the leader Lease, so a replaced leader begins none.
 - A slow write may outlast the leadership. A status write has a resourceVersion as its precondition, and the change of a
   pod has a UID. If a pod is created late, the new leader deletes it as a duplicate.
-- Failures are raised as the errors of `runtime.errors`, never as those of the client library.
+- Failures are raised as the errors of `connections.errors`, never as those of the client library.
 - Objects are decoded by the caller, which reads only the fields that it needs. The watches of pods and groups are
   limited to objects with a job's label.
 - Every response is limited in bytes. A tenant chooses the size of its objects, so the pages of a list shrink to fit.
@@ -22,14 +22,14 @@ from typing import Any
 import msgspec
 
 from ciuic_api import GROUP, PLURAL, VERSION
+from ciuic_api.aio.token_bucket import TokenBucket
 from ciuic_api.names import LABEL_JOB, LABEL_LEADER, LEASE_NAME, LEASE_NAMESPACE, Resource
 from ciuic_api.records import RECORD_PLURAL
-from ciuic_api.runtime.token_bucket import TokenBucket
 from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.spec.job_class import CLASSES
 from ciuic_api.stored_status import pack_status
 from ciuic_api.verdicts import NODE_RECORD_NAME, NODE_RECORDS
-from ciuic_operator.runtime.errors import Forbidden, LeaseLost, NotFound, ResponseTooLarge
+from ciuic_operator.connections.errors import Forbidden, LeaseLost, NotFound, ResponseTooLarge
 
 from .objects import ASCEND_LABEL, STOP_DEADLINE_SECONDS, PodRecord, parse_pod
 from .transport import MAX_OBJECT_BYTES, Query, Transport

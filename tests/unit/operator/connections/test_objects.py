@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from ciuic_api.names import NO_SLOT, SPARE
-from ciuic_operator.runtime.kube.objects import parse_node, parse_pod
+from ciuic_operator.connections.kube.objects import parse_node, parse_pod
 from tests.support.node_signals import load_presets
 
 
