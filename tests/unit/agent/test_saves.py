@@ -713,7 +713,7 @@ def test_new_pod_finds_the_batch_that_followed_a_committed_save(tmp_path: Path, 
     job.start()
     restarted = job.pods[0].saves.attempt
     assert restarted is not None and restarted.watcher.newest is not None
-    assert restarted.preparation.read_next_batches(restarted.watcher.newest) == (batch,)
+    assert restarted.restore.read_next_batches(restarted.watcher.newest) == (batch,)
 
 
 def test_repeated_crashes_fill_no_disk_and_never_delete_a_file_from_before_the_job(tmp_path: Path) -> None:
