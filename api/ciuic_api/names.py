@@ -25,6 +25,10 @@ ANNOTATION_AGENT_SERVER = "ciuic.io/agent-server"
 """A pod annotation with the URL of the operator that the pod's agent connects to."""
 ANNOTATION_AGENT_SERVER_CA = "ciuic.io/agent-server-ca"
 """A pod annotation with the CA certificates that the agent trusts. The operator updates it during a rotation."""
+ANNOTATION_INTERFACE = "ciuic.io/network-interface"
+ANNOTATION_RDMA = "ciuic.io/rdma"
+ANNOTATION_HUGE_PAGES = "ciuic.io/transparent-huge-pages"
+"""These three pod annotations show the job's settings to people. Changing them has no effect."""
 
 OBJECT_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
 """Matches the name of a Kubernetes object, such as a node or a job. Check a name with it before it becomes part of a

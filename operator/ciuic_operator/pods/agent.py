@@ -21,7 +21,6 @@ from ciuic_api.spec.job import HookMode, JobSpec
 from ciuic_api.spec.masking import build_archived_spec
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.security import build_restricted_context
-from ciuic_api.spec.pod.settings import HugePages, RdmaMode
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.resume_args import build_resume_args
 from ciuic_api.training.compatibility import build_compatibility_key
@@ -37,7 +36,7 @@ from ciuic_api.wire.agent_config import (
 from ciuic_operator.model.revision import compute_revision
 from ciuic_operator.model.world import Job
 
-from . import sizing
+from . import network_and_memory, sizing
 
 AGENT_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_agent")
 COPY_TARGET = "/target"
@@ -130,16 +129,13 @@ def build_agent_config(
         volume_limits=_find_volume_limits(pod_spec, trainer),
         persistent_paths=tuple(_list_persistent_mounts(pod_spec, trainer)),
         private_shm_directory=SHM_PATH if _has_private_shm(pod_spec, trainer) else None,
-        interface=spec.network.interface,
         prefork=spec.wants_warm_restarts and spec.vendor.forkable and spec.launch_mode is not LaunchMode.RAY,
         startup_hook=spec.hook.mode is HookMode.ENABLED,
         disabled_adapters=spec.hook.disabled_adapters or (),
-        disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.DISABLED,
-        rdma=spec.network.rdma.mode is not RdmaMode.DISABLED,
-        require_rdma=spec.network.rdma.require,
         grace_seconds=sizing.grace_seconds(job),
         chaos=platform.chaos,
     )
+    config = network_and_memory.add_agent_settings(config, spec)
     if spec.training is not None:
         config = replace(
             config, training=spec.training.to_json(), compatibility_key=build_compatibility_key(spec.training)

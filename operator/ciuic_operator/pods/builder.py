@@ -32,14 +32,13 @@ from ciuic_api.wire.agent_config import (
 from ciuic_operator.model.plan import PodBody
 from ciuic_operator.model.world import Job
 
-from . import sizing
+from . import network_and_memory, sizing
 from .agent import DISK_VOLUME, SHM_PATH, SHM_VOLUME, Platform, build_agent_config, build_store_config, inject_agent
 from .default_requests import MAX_MEMORY_BYTES_PER_RANK, add_default_requests
 from .security import add_output_volume, add_scratch_volume
 
 TOKEN_SECONDS = 3600
 STORE_KEYS_PATH = "/var/run/secrets/ciuic.io/store"
-RDMA_CLAIM = "ciuic-rdma"
 MARKER_BYTES = 16 * 1024**2
 """Pods without managed checkpoints get a memory volume of this size, where the agent records the attempt it started."""
 SMALL_TIER_BYTES = 1024**3
@@ -71,6 +70,7 @@ def build_rank_pod(
     # The remaining fields belong to the operator, so they replace any value from the pod template.
     _set_identity(job, pod, slot, incarnation)
     _set_platform_annotations(pod, platform)
+    pod["metadata"]["annotations"] |= network_and_memory.build_annotations(job.spec)
     _exclude_nodes(pod, job.excluded_nodes)
     _deprioritize_nodes(pod, job.deprioritized_nodes)
     _deprioritize_nodes(pod, tuple(node for node in bad_nodes if node not in job.excluded_nodes))
@@ -99,7 +99,7 @@ def build_common_pod(job: Job) -> PodBody:
     _add_project_volumes(job, pod)
     _add_store_keys(job, pod)
     _add_cache(job, pod)
-    _add_rdma(job, pod)
+    network_and_memory.add_rdma(job.spec.network.rdma, pod, _get_trainer_container(pod))
     _add_security_defaults(job, pod)
 
     pod = merge_template(pod, job.spec.effective_template)
@@ -216,14 +216,12 @@ def _build_index_variables(index: PackageIndex) -> list[dict[str, Any]]:
 
 
 def _build_resources(job: Job) -> dict[str, Any]:
-    amounts: dict[str, str] = {}
+    """Return the request for the job's accelerators, unless a claim or the pod template provides them."""
     accelerator = job.spec.vendor.resource
-    rdma = job.spec.network.rdma
-    if accelerator is not None and not (job.claims.has_accelerators or _requests_fractional_device(job, accelerator)):
-        amounts[accelerator] = str(job.spec.ranks_per_node)
-    if rdma.resource_name:
-        amounts[rdma.resource_name] = str(rdma.count)
-    return {"limits": amounts} if amounts else {}  # Requests default to the limits, even if podTemplate overrides them.
+    if accelerator is None or job.claims.has_accelerators or _requests_fractional_device(job, accelerator):
+        return {}
+    # Requests default to the limits, even if podTemplate overrides them.
+    return {"limits": {accelerator: str(job.spec.ranks_per_node)}}
 
 
 def _requests_fractional_device(job: Job, accelerator: str) -> bool:
@@ -285,24 +283,6 @@ def _add_cache(job: Job, pod: PodBody) -> None:
     else:
         source = {"emptyDir": {"sizeLimit": cache.size} if cache.size else {}}
     _mount(pod, "cache", "/cache", source)
-
-
-def _add_rdma(job: Job, pod: PodBody) -> None:
-    rdma = job.spec.network.rdma
-    if rdma.networks:  # Secondary networks are also useful without RDMA.
-        pod["metadata"]["annotations"]["k8s.v1.cni.cncf.io/networks"] = rdma.networks
-    if rdma.mode is RdmaMode.DISABLED:
-        return
-    trainer = _get_trainer_container(pod)
-    if rdma.mode is RdmaMode.HOST_NETWORK:
-        pod["spec"]["hostNetwork"] = True
-    if rdma.mode is RdmaMode.DRA:
-        pod["spec"]["resourceClaims"] = [
-            {"name": RDMA_CLAIM, "resourceClaimTemplateName": rdma.resource_claim_template_name}
-        ]
-        trainer["resources"]["claims"] = [{"name": RDMA_CLAIM}]
-    if rdma.run_as_root is not False:  # RDMA locks registered memory.
-        trainer["securityContext"] = {"capabilities": {"add": ["IPC_LOCK"]}}
 
 
 def _add_security_defaults(job: Job, pod: PodBody) -> None:

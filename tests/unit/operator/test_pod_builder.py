@@ -473,3 +473,14 @@ def test_only_private_shared_memory_is_cleaned(template: dict[str, Any], is_priv
     spec = build_rank_pod(job(podTemplate={"spec": template}), 0, 0, PLATFORM)["spec"]
     config = agent_config.decode(spec["containers"][0]["env"][-1]["value"])
     assert config.private_shm_directory == ("/dev/shm" if is_private else None)
+
+
+def test_annotations_show_the_interface_rdma_and_huge_pages() -> None:
+    rdma = {"mode": "SharedDevice", "resourceName": "rdma/hca", "require": True}
+    tuned = job(
+        accelerator="nvidia", network={"interface": "ib0", "rdma": rdma}, memory={"transparentHugePages": "Disabled"}
+    )
+    annotations = build_rank_pod(tuned, 0, 0, PLATFORM)["metadata"]["annotations"]
+    assert annotations[names.ANNOTATION_INTERFACE] == "ib0 (the agent sets NCCL_SOCKET_IFNAME and GLOO_SOCKET_IFNAME)"
+    assert annotations[names.ANNOTATION_RDMA] == "SharedDevice (1 x rdma/hca, required)"
+    assert annotations[names.ANNOTATION_HUGE_PAGES].startswith("Disabled")

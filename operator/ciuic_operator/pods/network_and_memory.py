@@ -1,0 +1,90 @@
+"""The NCCL interface, the RDMA devices and the huge-page setting of a rank pod.
+
+RDMA is part of the manifest: its devices, networks and rights. The other two settings are passed to the agent, which
+applies them to the ranks:
+
+- It resolves `network.interface` against the pod's interfaces, which exist only once the pod runs, and sets
+  NCCL_SOCKET_IFNAME and GLOO_SOCKET_IFNAME. See `ciuic_agent.preflight.network`.
+- It tests the RDMA ports, and sets NCCL_IB_HCA. See `ciuic_agent.rdma.selection`.
+- It turns off transparent huge pages with prctl, which the ranks inherit and which needs no privilege.
+
+Annotations repeat all three in words, for `kubectl describe pod`. Nothing reads them.
+"""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from ciuic_api import names
+from ciuic_api.spec.job import JobSpec
+from ciuic_api.spec.pod.settings import HugePages, Rdma, RdmaMode
+from ciuic_api.wire.agent_config import AgentConfig
+from ciuic_api.wire.interfaces import AUTO
+from ciuic_operator.model.plan import PodBody
+
+RDMA_CLAIM = "ciuic-rdma"
+NETWORKS_ANNOTATION = "k8s.v1.cni.cncf.io/networks"
+
+
+def add_rdma(rdma: Rdma, pod: PodBody, trainer: dict[str, Any]) -> None:
+    """Give a pod the RDMA devices, networks and rights that its job asks for. The pod template can override them."""
+    if rdma.networks:  # Secondary networks are also useful without RDMA.
+        pod["metadata"]["annotations"][NETWORKS_ANNOTATION] = rdma.networks
+    if rdma.mode is RdmaMode.DISABLED:
+        return
+    if rdma.resource_name:
+        trainer["resources"].setdefault("limits", {})[rdma.resource_name] = str(rdma.count)
+    if rdma.mode is RdmaMode.HOST_NETWORK:
+        pod["spec"]["hostNetwork"] = True
+    if rdma.mode is RdmaMode.DRA:
+        claim = {"name": RDMA_CLAIM, "resourceClaimTemplateName": rdma.resource_claim_template_name}
+        pod["spec"]["resourceClaims"] = [claim]
+        trainer["resources"]["claims"] = [{"name": RDMA_CLAIM}]
+    if rdma.run_as_root is not False:  # RDMA locks registered memory.
+        trainer["securityContext"] = {"capabilities": {"add": ["IPC_LOCK"]}}
+
+
+def add_agent_settings(config: AgentConfig, spec: JobSpec) -> AgentConfig:
+    """Return the agent's configuration with the settings that it applies to the ranks."""
+    return replace(
+        config,
+        interface=spec.network.interface,
+        rdma=spec.network.rdma.mode is not RdmaMode.DISABLED,
+        require_rdma=spec.network.rdma.require,
+        disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.DISABLED,
+    )
+
+
+def build_annotations(spec: JobSpec) -> dict[str, str]:
+    """Return the annotations that show a pod's three settings to a person."""
+    huge_pages = "Inherit (the node's setting applies)"
+    if spec.memory.transparent_huge_pages is HugePages.DISABLED:
+        huge_pages = "Disabled (for the processes of this pod)"
+    return {
+        names.ANNOTATION_INTERFACE: _describe_interface(spec),
+        names.ANNOTATION_RDMA: _describe_rdma(spec.network.rdma),
+        names.ANNOTATION_HUGE_PAGES: huge_pages,
+    }
+
+
+def _describe_interface(spec: JobSpec) -> str:
+    interface = spec.network.interface
+    if interface is None:
+        return f"Not set ({spec.vendor.backend.upper()} chooses)"
+    variables = " and ".join(name for name, _ in spec.vendor.interface_env)
+    if interface == AUTO:
+        return f"Auto (the agent sets {variables} to the fastest one)"
+    return f"{interface} (the agent sets {variables})"
+
+
+def _describe_rdma(rdma: Rdma) -> str:
+    details = []
+    if rdma.resource_name:
+        details.append(f"{rdma.count} x {rdma.resource_name}")
+    if rdma.resource_claim_template_name:
+        details.append(f"claim template {rdma.resource_claim_template_name}")
+    if rdma.require:
+        details.append("required")
+    if not details:
+        return str(rdma.mode)
+    return f"{rdma.mode} ({', '.join(details)})"
