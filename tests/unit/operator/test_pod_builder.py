@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from ciuic_api import names
 from ciuic_api.names import SPARE
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.security import build_restricted_context
