@@ -1,6 +1,6 @@
 # Build the site with `make docs`, or preview it with `mkdocs serve`.
 site_name: DeepSeekJob
-site_description: Fine-tune a model or run your own training, on one machine or Kubernetes, and resume it after a failure.
+site_description: A Kubernetes operator that runs distributed PyTorch training and keeps it alive. It also runs on one machine.
 hooks: [tools/docs_site.py]
 
 theme:
@@ -36,48 +36,11 @@ validation:
 nav:
   - Home: index.md
   - Tutorial: quick-start.md
-  - Fine-tune and chat:
-      - Fine-tune a model: guides/fine-tune.md
-      - Recipes for DeepSeek models: guides/recipes.md
-      - Use the tricks from the articles: guides/articles.md
-      - The built-in trainer:
-          - trainer/training.md
-          - trainer/data.md
-          - trainer/supported-models.md
-          - trainer/deepspeed.md
-          - trainer/elastic.md
-          - trainer/image.md
-  - Protect your own command:
-      - Train on one machine: guides/one-machine.md
-      - Find out why a job failed or is slow: guides/diagnose.md
-      - How a script is protected:
-          - scripts/compatibility.md
-          - scripts/checkpoints.md
-          - scripts/saves.md
-          - scripts/heartbeats.md
-          - scripts/launchers.md
-          - scripts/startup-hook.md
-          - scripts/warm-restarts.md
-          - scripts/adapters.md
-  - Run in a cluster:
+  - Run the operator:
       - Install: guides/install.md
       - First day on GPUs: guides/first-day-on-gpus.md
-      - Run a directory: guides/run.md
-      - Protect your own script: guides/own-script.md
-      - Bring an image and data: guides/images-and-data.md
-      - Start jobs from Python: guides/python.md
-      - Megatron: guides/megatron.md
-      - Ray and verl: guides/ray.md
-      - Manage jobs and get results: guides/manage-jobs.md
-      - Running jobs:
-          - jobs/recovery.md
-          - jobs/scheduling.md
-          - jobs/updating-jobs.md
-          - jobs/managing-checkpoints.md
-          - jobs/dashboard.md
-          - jobs/troubleshooting.md
+      - Upgrade: guides/upgrade.md
       - Running the cluster:
-          - Upgrade: guides/upgrade.md
           - cluster/operations.md
           - cluster/storage.md
           - cluster/network.md
@@ -87,6 +50,44 @@ nav:
           - cluster/monitoring.md
           - cluster/alerts.md
           - Security: source/SECURITY.md
+  - Run jobs:
+      - Recipes for DeepSeek models: guides/recipes.md
+      - Use the tricks from the articles: guides/articles.md
+      - Manage jobs and get results: guides/manage-jobs.md
+      - Find out why a job failed or is slow: guides/diagnose.md
+      - Running jobs:
+          - jobs/recovery.md
+          - jobs/scheduling.md
+          - jobs/updating-jobs.md
+          - jobs/managing-checkpoints.md
+          - jobs/dashboard.md
+          - jobs/troubleshooting.md
+      - The built-in trainer:
+          - trainer/training.md
+          - trainer/data.md
+          - trainer/supported-models.md
+          - trainer/deepspeed.md
+          - trainer/elastic.md
+          - trainer/image.md
+  - Your own script:
+      - Protect your own script: guides/own-script.md
+      - Run a directory: guides/run.md
+      - Bring an image and data: guides/images-and-data.md
+      - Start jobs from Python: guides/python.md
+      - Megatron: guides/megatron.md
+      - Ray and verl: guides/ray.md
+      - How a script is protected:
+          - scripts/compatibility.md
+          - scripts/checkpoints.md
+          - scripts/saves.md
+          - scripts/heartbeats.md
+          - scripts/launchers.md
+          - scripts/startup-hook.md
+          - scripts/warm-restarts.md
+          - scripts/adapters.md
+  - One machine:
+      - Fine-tune a model: guides/fine-tune.md
+      - Train on one machine: guides/one-machine.md
   - Reference:
       - API: reference/api.md
       - Command line: reference/cli.md
@@ -120,21 +121,22 @@ nav:
   - 中文:
       - 简介: zh/index.md
       - 快速入门: zh/quick-start.md
-      - 微调并对话:
-          - zh/guides/fine-tune.md
-          - zh/guides/recipes.md
-          - zh/guides/articles.md
-      - 保护你自己的命令:
-          - zh/guides/one-machine.md
-          - zh/guides/diagnose.md
-      - 在集群中运行:
+      - 运行 Operator:
           - zh/guides/install.md
           - zh/guides/first-day-on-gpus.md
-          - zh/guides/run.md
+          - zh/guides/upgrade.md
+      - 运行任务:
+          - zh/guides/recipes.md
+          - zh/guides/articles.md
+          - zh/guides/manage-jobs.md
+          - zh/guides/diagnose.md
+      - 你自己的脚本:
           - zh/guides/own-script.md
+          - zh/guides/run.md
           - zh/guides/images-and-data.md
           - zh/guides/python.md
           - zh/guides/megatron.md
           - zh/guides/ray.md
-          - zh/guides/manage-jobs.md
-          - zh/guides/upgrade.md
+      - 单机使用:
+          - zh/guides/fine-tune.md
+          - zh/guides/one-machine.md

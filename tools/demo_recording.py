@@ -1,4 +1,4 @@
-"""Run the README's fine-tune, kill its training process, and save parts of the output as the READMEs' animated picture.
+"""Run the README's fine-tune, kill its training process, and save parts of the output as the guide's animated picture.
 
 Usage, after `make setup`: .venv/bin/python -m tools.demo_recording
 """

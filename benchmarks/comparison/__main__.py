@@ -1,5 +1,4 @@
-"""Measure recoveries and saves under several launchers, and write docs/measurements/comparison.md and the summary in
-the READMEs.
+"""Measure recoveries and saves under several launchers, and write docs/measurements/comparison.md.
 
 SCHEMES is a comma-separated list. The run adds jobs until each scheme has a complete sample at each offset, and
 publishes after each job, so it continues where an earlier run has stopped. Samples from another kind of host are

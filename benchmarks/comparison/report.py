@@ -1,5 +1,4 @@
-"""Turns the raw samples and the model into docs/measurements/comparison.md, and into the chart and the summary of the
-READMEs."""
+"""Turns the raw samples and the model into docs/measurements/comparison.md and its chart."""
 
 import re
 import statistics
@@ -159,47 +158,6 @@ def render_measurements(results: Results) -> str:
     return "\n\n".join((*parts, render_recovery_targets(results), render_recoveries(results), render_saves(results)))
 
 
-class Summary(NamedTuple):
-    header: tuple[str, ...]
-    cell: str
-    titles: dict[str, str]
-    unknown: str
-    failed: str
-
-
-SUMMARIES = {
-    "README.md": Summary(
-        ("Loss (restart + repeated steps) after a", "crash", "hang", "lost node", "drain"),
-        "{} s ({} + {})",
-        TITLES,
-        UNKNOWN,
-        "did not always recover",
-    ),
-    "README.zh-CN.md": Summary(
-        ("损失（重启 + 重复的步）", "崩溃", "卡死", "节点丢失", "节点排空"),
-        "{} 秒（{} + {}）",
-        TITLES | {WITH_SPARE: "DeepSeekJob（有备用 Pod）"},
-        "未测量",
-        "未能每次恢复",
-    ),
-}
-
-
-def render_summary(results: Results, summary: Summary) -> str:
-    rows = []
-    for scheme, title in summary.titles.items():
-        cells = []
-        for fault in Fault:
-            if loss := find_loss(results, scheme, fault):
-                restart, repetition = round(loss.restart_seconds), round(loss.repeated_seconds)
-                cells.append(summary.cell.format(restart + repetition, restart, repetition))
-            else:
-                cells.append(summary.failed if has_failed(results, scheme, fault) else summary.unknown)
-        if scheme == OURS or set(cells) != {summary.unknown}:
-            rows.append((title, *cells))
-    return render_table(summary.header, rows)
-
-
 # The model
 
 
@@ -327,7 +285,7 @@ def fill_blocks(name: str, **blocks: str) -> str:
 
 def render_pages(results: Results) -> dict[str, str]:
     """Return the new text of each page and of the chart, by its path in the repository."""
-    pages = {name: fill_blocks(name, comparison=render_summary(results, item)) for name, item in SUMMARIES.items()}
+    pages = {}
     pages["docs/measurements/comparison.md"] = fill_blocks(
         "docs/measurements/comparison.md",
         comparison=render_measurements(results),

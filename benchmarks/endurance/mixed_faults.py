@@ -1,7 +1,8 @@
 """Takes the job through a seeded mix of faults.
 
 MINUTES (default 60) sets the planned training time, GAP_SECONDS (default 120) the mean time between two faults, and
-SEED their order. A run of less than an hour only prints its report, and leaves the README's picture as it is.
+SEED their order. A run of less than an hour only prints its report, and leaves the picture in the documentation as it
+is.
 
 A shared host is rarely idle for a whole hour. The report therefore leaves out the time of each recovery that other work
 has disturbed, and the totals if any part of the run was disturbed. It always has the counts and the sizes.
@@ -196,7 +197,7 @@ def inject_faults(job: TrainingJob) -> Observations:
 
 
 def save_picture(job: TrainingJob) -> None:
-    """Save the dashboard's page of the job for the README."""
+    """Save the dashboard's page of the job for the documentation."""
     with run_dashboard(jobs.kubeconfig(), job.name, "-n", job.namespace) as link, launch_browser() as browser:
         page = browser.new_page(viewport={"width": 1280, "height": 860}, locale="en-US")
         page.goto(link)

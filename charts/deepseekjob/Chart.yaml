@@ -1,6 +1,6 @@
 apiVersion: v2
 name: deepseekjob
-description: Trains DeepSeek-architecture models with DeepSpeed ZeRO-3 and recovers from failures automatically.
+description: An operator that runs distributed training, with DeepSpeed ZeRO-3 or your own code, and keeps it alive.
 type: application
 version: 0.1.0
 appVersion: 0.1.0

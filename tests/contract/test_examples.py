@@ -88,9 +88,10 @@ def test_recipe_fits_the_node_that_it_states(recipe: Recipe) -> None:
 
 
 @pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md"])
-def test_readme_shows_the_first_recipe(page: str) -> None:
-    text = (EXAMPLES / RECIPES[0].file).read_text()
-    assert text[text.index("apiVersion") :] in (EXAMPLES.parent.parent / page).read_text()
+def test_readme_is_short_and_its_job_is_valid(page: str) -> None:
+    text = (ROOT / page).read_text()
+    (job,) = re.findall(r"^apiVersion:.*?(?=^```)", text, re.MULTILINE | re.DOTALL)
+    assert parse_submission(job, page).warnings == () and len(text.splitlines()) <= 150
 
 
 def test_recipes_are_estimated_with_the_published_parameter_counts() -> None:

@@ -141,7 +141,8 @@ def test_trainer_script_resumes_after_a_kill(versions: str, request: pytest.Fixt
     assert len(set(lines)) == 10 and len(lines) <= 13, "the repeated steps have the same losses"
 
 
-def test_first_path_of_the_readme_teaches_the_model(newest: dict[str, str], tmp_path: Path) -> None:
+def test_commands_of_the_readme_teach_the_model_and_protect_a_script(newest: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "deploy").symlink_to(ROOT / "deploy")
     (script,) = re.findall(r"^pip install '\.\[trainer\]'\n(.*?)^```", TEXTS["README.md"], re.MULTILINE | re.DOTALL)
-    assert "Blue Whale" in run_shell(script, tmp_path, newest).splitlines()[-1]
+    lines = run_shell(script, tmp_path, newest).splitlines()
+    assert any(line.startswith("It is called Blue Whale") for line in lines) and (tmp_path / "model.pt").exists()
