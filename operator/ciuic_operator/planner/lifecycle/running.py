@@ -100,6 +100,8 @@ def _describe_training_ranks(world: World) -> str:
         return "All ranks exited successfully. Waiting for the command to finish"
     if exited:
         return f"Rank {exited[0]} has exited with code 0. Waiting for {ranks - len(exited)} of {ranks} ranks to finish"
+    if world.awaits_script_step:
+        return "The command is running. Waiting for its first step"
     if not unreachable:
         return "Rank 0 is training" if ranks == 1 else f"All {ranks} ranks are training"
     return f"{ranks - unreachable * world.ranks_per_pod} of {ranks} ranks are known to be training"

@@ -94,3 +94,11 @@ def test_spare_runs_only_a_direct_command_that_has_shown_its_fork_point(
     plan = planner.plan(world(forked, (*PODS, SPARE_POD), reports))
     directive = plan.directives[SPARE_POD.uid]
     assert (directive.keeps_warm, directive.per_node) == (keeps_warm, True)
+
+
+def test_restarted_script_is_not_said_to_train_before_its_first_step() -> None:
+    script = Script().restart()
+    script.report(0, first_step=None)
+    assert "Waiting for its first step" in script.status.message
+    script.report(81)
+    assert script.status.message.startswith("All 2 ranks are training")
