@@ -15,7 +15,7 @@ from ciuic_api.wire.preflight import TRAINER_UNUSABLE, Preflight, PreflightProbl
 from .software import TIMEOUT_SECONDS
 
 REMEDY = (
-    "set spec.image to the trainer image of this release, or add this release's trainer to your image as"
+    "remove spec.image to use the chart's trainerImage, or add this release's trainer to your image as"
     " docs/trainer/image.md shows"
 )
 _MISSING = "missing"

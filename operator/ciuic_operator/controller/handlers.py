@@ -1,5 +1,8 @@
 """The kopf handlers watch DeepSeekJobs and forward each event to the job intake.
 
+The intake in `job_cache` stores the job and wakes its task in `reconcile`, which asks `ciuic_operator.planner` what to
+do.
+
 Only `on.event` is used, because it does not modify the object. Daemons, timers and change handlers would add finalizers
 or annotations, and a job with a finalizer could not be deleted while the operator is down.
 

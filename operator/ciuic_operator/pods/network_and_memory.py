@@ -59,7 +59,7 @@ def build_annotations(spec: JobSpec) -> dict[str, str]:
     """Return the annotations that show a pod's three settings to a person."""
     huge_pages = "Inherit (the node's setting applies)"
     if spec.memory.transparent_huge_pages is HugePages.DISABLED:
-        huge_pages = "Disabled (for the processes of this pod)"
+        huge_pages = "Disabled (for the training processes)"
     return {
         names.ANNOTATION_INTERFACE: _describe_interface(spec),
         names.ANNOTATION_RDMA: _describe_rdma(spec.network.rdma),

@@ -171,7 +171,7 @@ async def test_shell_script_restarts_cold_if_its_resume_cannot_be_verified(new_p
 async def test_shell_script_restarts_cold_if_it_reads_the_clock(new_pod: NewPod) -> None:
     pod = new_pod(f"{LAUNCH} --output $(date +%s)", per_node=True, **VERIFIED)
     await pod.restart()
-    assert "the shell script uses $(date" in str(await pod.restart())
+    assert "begins with $(date" in str(await pod.restart())
 
 
 async def test_workers_see_their_launcher_and_have_no_parents_if_forbidden(new_pod: NewPod) -> None:

@@ -86,7 +86,9 @@ def _find_shell_obstacle(attempt_dir: Path, is_first_stage: bool) -> str | None:
     if exits.find_calling_program(attempt_dir):
         return "another Python program handles its failure"
     if expression := shell_scripts.find_changing_value():
-        return f"the shell script uses {expression}..., which may have another value in each attempt"
+        return (
+            f"the shell script has an expression that begins with {expression}, whose value may change in each attempt"
+        )
     return None
 
 
