@@ -1063,12 +1063,17 @@ class Reason(enum.StrEnum):
     TRANSPORT_DEGRADED = Entry(
         "TransportDegraded",
         Severity.WARNING,
-        Text("The job requested RDMA, but its pods use TCP sockets.", "任务申请了 RDMA，但 Pod 之间通过 TCP 通信。"),
+        Text("The pods communicate over TCP sockets instead of RDMA.", "Pod 之间通过 TCP 而不是 RDMA 通信。"),
         effect=Text(
             "Training is probably much slower. With network.rdma.require, the job fails.",
             "训练速度可能明显下降；若设置了 network.rdma.require，任务将失败。",
         ),
-        remedy=Text("Check the RDMA devices and libraries in the pods.", "请检查 Pod 中的 RDMA 设备和库。"),
+        remedy=Text(
+            "Request RDMA with network.rdma, and check the devices and libraries in the pods. To accept TCP, set"
+            " network.rdma.mode: Disabled.",
+            "请用 network.rdma 申请 RDMA，并检查 Pod 中的设备和库。"
+            "若可以接受 TCP，请设置 network.rdma.mode: Disabled。",
+        ),
         command=_DOCTOR,
         alert=Alerting.UNTIL_RESOLVED,
     )

@@ -484,11 +484,10 @@ PEER_UNREACHABLE = Signature(
         "Set network.interface: Auto, and allow all TCP ports between the job's pods.",
         "请设置 network.interface: Auto，并放通任务各 Pod 之间的所有 TCP 端口。",
     ),
-    pattern=(
-        r"socket\w*Connect\w*: [Cc]onnect to \S+ (?:failed|returned [\w ]+, exceeded)"
-        r"|socket\w*Connect\w*: [Cc]onnect returned"
-    ),
-    symptom="`socketStartConnect: Connect to ... failed`",
+    # The address in NCCL's notation identifies these messages. The name of the function that prints them changes.
+    pattern=r"[Cc]onnect to \S+<\d+> (?:failed|returned (?![\w ]+, retrying))"
+    r"|[Cc]onnect returned (?:\d+\(|[\w ]+, exceeded error retry count)",
+    symptom="`connect to 10.0.0.7<5000> failed`",
     is_remote=True,
     is_secondary=True,
 )

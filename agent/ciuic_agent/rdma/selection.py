@@ -33,6 +33,8 @@ from ciuic_api.wire.preflight import (
 
 PROBE_BYTES = 128 * 2**20
 """This much memory must be registrable. It exceeds the default memlock limits, which range from 64 KiB to 64 MiB."""
+NCCL_LINK_LAYERS = ("InfiniBand", "Ethernet")
+"""NCCL skips every other port, such as those of AWS EFA, unless a network plugin drives it."""
 SPARSE_GID_NCCL_VERSION = (2, 26)
 """This is the first version of NCCL that skips the GID entries of other network namespaces."""
 
@@ -52,6 +54,8 @@ class Inventory:
     """The locked memory limit. It is negative if there is none."""
     nccl_version: tuple[int, int] | None = None
     """The major and minor version of NCCL, if it is known."""
+    has_net_plugin: bool | None = False
+    """Whether NCCL has a network plugin, or None if the test did not run."""
 
 
 def select_ports(inventory: Inventory, require: bool) -> Preflight:
@@ -64,7 +68,8 @@ def select_ports(inventory: Inventory, require: bool) -> Preflight:
     usable = [port for port in candidates if port.name not in problems]
     variables = []
     if usable:
-        findings = _group_problems(_select_harmful(problems, candidates, is_users_choice=bool(pattern)))
+        findings = _group_problems(_select_harmful(problems, candidates, usable, is_users_choice=bool(pattern)))
+        findings += _group_problems(_find_unselected(inventory.ports, usable, pattern))
         findings += _check_gid_routing(usable, inventory)
     else:
         findings = _group_problems(problems) if candidates else [_explain_no_device(inventory, pattern)]
@@ -103,20 +108,35 @@ def select_ports(inventory: Inventory, require: bool) -> Preflight:
 
 
 def _select_harmful(
-    problems: Mapping[str, PreflightProblem], ports: Sequence[Port], *, is_users_choice: bool
+    problems: Mapping[str, PreflightProblem], ports: Sequence[Port], usable: Sequence[Port], *, is_users_choice: bool
 ) -> dict[str, PreflightProblem]:
-    """Return the problems that matter even if all pods have them.
+    """Return the problems that cost bandwidth or can fail the job, even if all pods have them.
 
-    Most nodes have unconnected ports or ports for storage.
+    Most nodes have unconnected ports and a slower port for management, which are no problem.
     """
-    if is_users_choice:  # NCCL tries every active port that the user has selected.
-        return {port.name: problems[port.name] for port in ports if port.state == "ACTIVE" and port.name in problems}
-    connected = [port for port in ports if port.state != "DOWN"]
-    slower = _find_mismatches(connected)
-    fastest = [port.name for port in connected if port.name not in slower]
-    if all(name in problems for name in fastest):  # The job would silently train over a storage or management network.
-        return {name: problems[name] for name in fastest}
-    return {}
+    harmful = {}
+    for port in ports:
+        is_tried_by_nccl = is_users_choice and port.state == "ACTIVE"
+        if port.name in problems and (is_tried_by_nccl or _adds_bandwidth(port, usable)):
+            harmful[port.name] = problems[port.name]
+    return harmful
+
+
+def _find_unselected(ports: Sequence[Port], usable: Sequence[Port], pattern: str) -> dict[str, PreflightProblem]:
+    """Find the fast ports that the user's NCCL_IB_HCA omits, as a value that was copied from another cluster does."""
+    if pattern.startswith("^"):  # The user has named each port to leave out.
+        return {}
+    problem = make_warning(
+        "RdmaPortNotSelected",
+        f"NCCL_IB_HCA is {pattern:.200}, which leaves out ports that are as fast as the selected ones",
+        "remove the variable, or name only the ports that are not for training, as in NCCL_IB_HCA=^=mlx5_8",
+    )
+    return {port.name: problem for port in ports if not matches_hca(port, pattern) and _adds_bandwidth(port, usable)}
+
+
+def _adds_bandwidth(port: Port, usable: Sequence[Port]) -> bool:
+    """Return whether a port is connected, and at least as fast as the slowest one in use."""
+    return port.state != "DOWN" and port.gigabits_per_second >= min(used.gigabits_per_second for used in usable)
 
 
 def matches_hca(port: Port, pattern: str) -> bool:
@@ -137,6 +157,13 @@ def _check_port(port: Port, inventory: Inventory) -> PreflightProblem | None:
         remedy = "start the subnet manager" if port.state == "INIT" else "check the cable and the switch"
         return make_warning(
             "RdmaPortDown", f"the port state is {port.state}", f"{remedy}, or exclude an unused port with NCCL_IB_HCA"
+        )
+    if port.link_layer not in NCCL_LINK_LAYERS and inventory.has_net_plugin is False:
+        return make_warning(
+            "RdmaPluginMissing",
+            "NCCL needs a network plugin for this adapter, and the image has no libnccl-net.so",
+            "on AWS EFA, use an image with libfabric and aws-ofi-nccl; if the image has a plugin under another name,"
+            " set NCCL_NET_PLUGIN to it",
         )
     return _check_gids(port, inventory) or _check_registration(port, inventory)
 
@@ -254,7 +281,7 @@ def _find_mismatches(ports: Sequence[Port]) -> dict[str, PreflightProblem]:
         port.name: make_warning(
             "RdmaPortMismatch",
             f"the link is {_describe_link(port)}, but the ports for training have {_describe_link(best)}",
-            "check the cable, or select the ports for training with NCCL_IB_HCA",
+            "check the cable; if the port is not for training, exclude it, as in NCCL_IB_HCA=^=mlx5_8",
         )
         for port in ports
         if port.link_layer != best.link_layer or port.gigabits_per_second < best.gigabits_per_second
@@ -288,6 +315,11 @@ PROBE_SCRIPT = Path(probes.__file__).with_name("verbs_probe.py")
 PROBE_TIMEOUT_SECONDS = 60.0
 
 
+class _ProbeResult(msgspec.Struct, forbid_unknown_fields=True):
+    registrations: dict[str, int] | None = None
+    has_net_plugin: bool | None = None
+
+
 def check_rdma(
     config: AgentConfig,
     environ: Mapping[str, str],
@@ -297,11 +329,12 @@ def check_rdma(
     if not config.rdma or not has_detectable_transport(config):
         return Preflight()
     ports = list_ports()
-    registrations = None
+    settings = read_nccl_settings(environ)
+    probe = _ProbeResult()
     notes = []
     try:
         if devices := {port.device for port in ports if port.state == "ACTIVE"}:
-            registrations = _run_probe(_find_python(config, environ), devices, environ)
+            probe = _run_probe(_find_python(config, environ), devices, environ)
     except (OSError, subprocess.TimeoutExpired) as error:
         message = f"the RDMA memory registration test could not run: {error}"
         remedy = "put a Python with ctypes on the container's PATH, or test the adapters with ibv_rc_pingpong"
@@ -309,13 +342,15 @@ def check_rdma(
     nccl_version = None
     if any(map(_has_sparse_gids, ports)):  # Only then is it worth starting the image's Python.
         nccl_version = read_nccl_version(config, environ)
+    plugin_name = settings.get("NCCL_NET_PLUGIN", "")
     inventory = Inventory(
         ports=ports,
         addresses={entry.address for entries in psutil.net_if_addrs().values() for entry in entries},
-        settings=read_nccl_settings(environ),
-        registrations=registrations,
+        settings=settings,
+        registrations=probe.registrations,
         memlock_bytes=resource.getrlimit(resource.RLIMIT_MEMLOCK)[0],
         nccl_version=nccl_version,
+        has_net_plugin=plugin_name.lower() != "none" if plugin_name else probe.has_net_plugin,
     )
     result = select_ports(inventory, config.require_rdma)
     return replace(result, findings=(*result.findings, *notes))
@@ -338,7 +373,7 @@ def _find_python(config: AgentConfig, environ: Mapping[str, str]) -> str:
     return get_host(config).find_trainer_python(environ)
 
 
-def _run_probe(python: str, devices: Collection[str], environ: Mapping[str, str]) -> dict[str, int]:
+def _run_probe(python: str, devices: Collection[str], environ: Mapping[str, str]) -> _ProbeResult:
     # The exit code is not reliable, because the agent's main loop reaps all child processes.
     result = subprocess.run(
         [python, "-S", str(PROBE_SCRIPT), str(PROBE_BYTES), *sorted(devices)],
@@ -350,5 +385,5 @@ def _run_probe(python: str, devices: Collection[str], environ: Mapping[str, str]
     )
     for line in result.stdout.splitlines():  # Providers and preloaded libraries can print too.
         with suppress(msgspec.DecodeError):
-            return msgspec.json.decode(line, type=dict[str, int])
+            return msgspec.json.decode(line, type=_ProbeResult)
     raise ChildProcessError(result.stderr.strip().rpartition("\n")[2] or "it printed no result")

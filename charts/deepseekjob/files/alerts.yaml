@@ -49,7 +49,7 @@ groups:
         annotations:
           summary: The transport between pods is degraded.
           description: >-
-            Job {{ $labels.namespace }}/{{ $labels.name }} requested RDMA, but its pods communicate over TCP sockets.
+            The pods of job {{ $labels.namespace }}/{{ $labels.name }} communicate over TCP sockets instead of RDMA.
             Run: kubectl deepseek doctor {{ $labels.name }} -n {{ $labels.namespace }}
 
       - alert: DeepSeekJobLowEttr

@@ -2033,28 +2033,29 @@ spec:
                     x-kubernetes-validations:
                     - message: network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource,
                         for example rdma/hca_shared_devices_a
-                      rule: self.mode != 'SharedDevice' || has(self.resourceName)
+                      rule: '(has(self.mode) ? self.mode : ''Disabled'') != ''SharedDevice'' || has(self.resourceName)'
                     - message: network.rdma.resourceName and networks are required with mode SRIOV; name the resource of the
                         virtual functions and their NetworkAttachmentDefinition
-                      rule: self.mode != 'SRIOV' || has(self.resourceName) && has(self.networks)
-                    - message: 'network.rdma.resourceName has no effect with mode Disabled or DRA; set mode: SharedDevice
-                        or remove it'
-                      rule: '!(self.mode in [''Disabled'', ''DRA'']) || !has(self.resourceName)'
+                      rule: '(has(self.mode) ? self.mode : ''Disabled'') != ''SRIOV'' || has(self.resourceName) && has(self.networks)'
+                    - message: 'network.rdma.resourceName has no effect without a mode, or with mode Disabled or DRA; set
+                        mode: SharedDevice or remove it'
+                      rule: '!((has(self.mode) ? self.mode : ''Disabled'') in [''Disabled'', ''DRA'']) || !has(self.resourceName)'
                     - message: network.rdma.count has no effect without resourceName; remove it
                       rule: has(self.resourceName) || self.count == 1
                     - message: network.rdma.resourceClaimTemplateName and mode DRA require each other; set both or neither
-                      rule: (self.mode == 'DRA') == has(self.resourceClaimTemplateName)
+                      rule: '((has(self.mode) ? self.mode : ''Disabled'') == ''DRA'') == has(self.resourceClaimTemplateName)'
                     - message: network.rdma.networks has no effect with mode HostNetwork; remove it
-                      rule: self.mode != 'HostNetwork' || !has(self.networks)
-                    - message: network.rdma.require and runAsRoot have no effect with mode Disabled; set a mode or remove
-                        them
-                      rule: self.mode != 'Disabled' || !self.require && !has(self.runAsRoot)
+                      rule: '(has(self.mode) ? self.mode : ''Disabled'') != ''HostNetwork'' || !has(self.networks)'
+                    - message: network.rdma.require and runAsRoot have no effect without a mode, or with mode Disabled; set
+                        a mode or remove them
+                      rule: '(has(self.mode) ? self.mode : ''Disabled'') != ''Disabled'' || !self.require && !has(self.runAsRoot)'
                     properties:
                       mode:
                         type: string
                         description: 'How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions
-                          through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/cluster/network.md.'
-                        default: Disabled
+                          through Multus, in the node''s network namespace, or through dynamic resource allocation. Without
+                          a mode, pods get none, and a GPU job on several nodes warns when it uses TCP. `Disabled` accepts
+                          TCP without that warning. See docs/cluster/network.md.'
                         enum:
                         - Disabled
                         - SharedDevice
@@ -3803,28 +3804,29 @@ spec:
                     x-kubernetes-validations:
                     - message: network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource,
                         for example rdma/hca_shared_devices_a
-                      rule: self.mode != 'SharedDevice' || has(self.resourceName)
+                      rule: '(has(self.mode) ? self.mode : ''Disabled'') != ''SharedDevice'' || has(self.resourceName)'
                     - message: network.rdma.resourceName and networks are required with mode SRIOV; name the resource of the
                         virtual functions and their NetworkAttachmentDefinition
-                      rule: self.mode != 'SRIOV' || has(self.resourceName) && has(self.networks)
-                    - message: 'network.rdma.resourceName has no effect with mode Disabled or DRA; set mode: SharedDevice
-                        or remove it'
-                      rule: '!(self.mode in [''Disabled'', ''DRA'']) || !has(self.resourceName)'
+                      rule: '(has(self.mode) ? self.mode : ''Disabled'') != ''SRIOV'' || has(self.resourceName) && has(self.networks)'
+                    - message: 'network.rdma.resourceName has no effect without a mode, or with mode Disabled or DRA; set
+                        mode: SharedDevice or remove it'
+                      rule: '!((has(self.mode) ? self.mode : ''Disabled'') in [''Disabled'', ''DRA'']) || !has(self.resourceName)'
                     - message: network.rdma.count has no effect without resourceName; remove it
                       rule: has(self.resourceName) || self.count == 1
                     - message: network.rdma.resourceClaimTemplateName and mode DRA require each other; set both or neither
-                      rule: (self.mode == 'DRA') == has(self.resourceClaimTemplateName)
+                      rule: '((has(self.mode) ? self.mode : ''Disabled'') == ''DRA'') == has(self.resourceClaimTemplateName)'
                     - message: network.rdma.networks has no effect with mode HostNetwork; remove it
-                      rule: self.mode != 'HostNetwork' || !has(self.networks)
-                    - message: network.rdma.require and runAsRoot have no effect with mode Disabled; set a mode or remove
-                        them
-                      rule: self.mode != 'Disabled' || !self.require && !has(self.runAsRoot)
+                      rule: '(has(self.mode) ? self.mode : ''Disabled'') != ''HostNetwork'' || !has(self.networks)'
+                    - message: network.rdma.require and runAsRoot have no effect without a mode, or with mode Disabled; set
+                        a mode or remove them
+                      rule: '(has(self.mode) ? self.mode : ''Disabled'') != ''Disabled'' || !self.require && !has(self.runAsRoot)'
                     properties:
                       mode:
                         type: string
                         description: 'How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions
-                          through Multus, in the node''s network namespace, or through dynamic resource allocation. See docs/cluster/network.md.'
-                        default: Disabled
+                          through Multus, in the node''s network namespace, or through dynamic resource allocation. Without
+                          a mode, pods get none, and a GPU job on several nodes warns when it uses TCP. `Disabled` accepts
+                          TCP without that warning. See docs/cluster/network.md.'
                         enum:
                         - Disabled
                         - SharedDevice

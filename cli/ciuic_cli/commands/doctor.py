@@ -30,18 +30,24 @@ def run_doctor(
     status = job.get("status") or {}
     preflight = read_preflight(job)
     if output is OutputFormat.TABLE:
-        out.print(render_section("Installation", ("CHECK", "RESULT", "DETAILS"), checks))
+        out.print(render_section("Installation", ("CHECK", "RESULT", "DETAILS"), [check[:3] for check in checks]))
+        for check in checks:
+            if check.class_settings:  # A table would wrap and indent it, so that it could not be pasted.
+                print(f"Add this to the DeepSeekJobClass of namespace {cluster.namespace}:\n\n{check.class_settings}")
         if name is not None:
             summary = [(status.get("state", ""), status.get("message", ""))]
             for section in (render_section(f"Job {name}", ("STATE", "MESSAGE"), summary), *render_preflight(preflight)):
                 out.print(section)
     else:
-        rows = [{"check": check, "result": str(health), "details": details} for check, health, details in checks]
+        rows = [
+            {"check": title, "result": str(health), "details": details, "classSettings": settings}
+            for title, health, details, settings in checks
+        ]
         data: dict[str, object] = {"installation": rows}
         if name is not None:
             data["preflight"] = preflight
         print_data(data, output)
-    failed = any(health is Health.ERROR for _, health, _ in checks)
+    failed = any(check.health is Health.ERROR for check in checks)
     failed |= any(finding["severity"] == Severity.ERROR for finding in preflight.get("findings", ()))
     raise typer.Exit(int(failed))
 

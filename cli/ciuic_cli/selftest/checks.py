@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from ciuic_api.names import AGENT_PYTHON
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
+from ciuic_api.spec.job import Accelerator
+from ciuic_api.spec.pod.settings import Network
 from ciuic_api.status.job import State
 from ciuic_api.stored_status import unpack_status
 from ciuic_api.wire.agent_config import SCRATCH_PATH
@@ -152,11 +154,17 @@ class SelfTest:
             return Result(CheckResult.WARN, "The collective library did not report its transport.")
         if transport == "RDMA":
             return _judge_gpu_direct(self._job["status"].get("gpuDirectRdma"))
-        if spec.get("network", {}).get("rdma", {}).get("mode", "Disabled") != "Disabled":
+        if Network.model_validate(spec.get("network", {})).rdma.is_requested:
             return Result(
                 CheckResult.FAIL, "RDMA was requested, but collectives use TCP sockets. See docs/cluster/network.md."
             )
-        return Result(CheckResult.PASS, "Collectives use TCP sockets. RDMA was not requested.")
+        if spec.get("accelerator") == Accelerator.CPU:
+            return Result(CheckResult.PASS, "Collectives use TCP sockets. RDMA was not requested.")
+        return Result(
+            CheckResult.WARN,
+            "Collectives use TCP sockets, so several nodes can be slower than one. RDMA was not requested. Run"
+            " `kubectl deepseek doctor` for the settings of this cluster.",
+        )
 
     def _check_kill(self) -> Result:
         job = self._refresh()

@@ -2,8 +2,10 @@
 
 import enum
 from collections import Counter
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
+from typing import NamedTuple
 
 from ciuic.protocol.accelerators import VENDORS
 from ciuic_api.device_claims import RESOURCE_SLICES, get_driver_name
@@ -14,6 +16,7 @@ from deepseekjob.errors import ApiRejectedError, NotFoundError
 
 from .kube import Cluster, Json
 from .liveness import Liveness, check_operator
+from .rdma import suggest_rdma_settings
 
 SELECTOR = "app.kubernetes.io/name=deepseekjob"
 
@@ -25,19 +28,33 @@ class Health(enum.StrEnum):
     ERROR = "Error"
 
 
-def check_installation(cluster: Cluster) -> Iterator[tuple[str, Health, str]]:
-    """Yield the name, result and explanation of each check. Checks that the user has no permission for are skipped."""
-    checks = {"API": _check_api, "Operator": _check_operator, "Admission policy": _check_policy, "Nodes": _check_nodes}
-    checks["Job classes"] = _check_classes
+class Check(NamedTuple):
+    name: str
+    health: Health
+    details: str
+    class_settings: str = ""
+    """YAML for the spec of a DeepSeekJobClass that would resolve the finding."""
+
+
+def check_installation(cluster: Cluster) -> Iterator[Check]:
+    """Yield the result of each check. Checks that the user has no permission for are skipped."""
+    checks: dict[str, Callable[[Cluster], tuple[Health, str] | tuple[Health, str, str]]] = {
+        "API": _check_api,
+        "Operator": _check_operator,
+        "Admission policy": _check_policy,
+        "Nodes": _check_nodes,
+        "Job classes": _check_classes,
+        "RDMA": _check_rdma,
+    }
     for name, check in checks.items():
         try:
-            yield name, *check(cluster)
+            yield Check(name, *check(cluster))
         except NotFoundError as error:
-            yield name, Health.ERROR, str(error)
+            yield Check(name, Health.ERROR, str(error))
         except ApiRejectedError as error:
             if error.code != 403:
                 raise
-            yield name, Health.SKIPPED, "you do not have permission to check this"
+            yield Check(name, Health.SKIPPED, "you do not have permission to check this")
 
 
 def list_operators(cluster: Cluster) -> list[dict[str, str]]:
@@ -95,17 +112,22 @@ def _check_policy(cluster: Cluster) -> tuple[Health, str]:
 
 def list_devices(cluster: Cluster, nodes: Sequence[Json]) -> Counter[str]:
     """Count the nodes that offer each extended resource and each DRA driver. Raises ApiRejectedError."""
-    offered: Counter[str] = Counter()
+    return Counter(chain.from_iterable(_list_devices_per_node(cluster, nodes)))
+
+
+def _list_devices_per_node(cluster: Cluster, nodes: Sequence[Json]) -> list[set[str]]:
+    devices = []
     for node in nodes:
         allocatable = node.get("status", {}).get("allocatable", {})
-        offered.update(resource for resource, quantity in allocatable.items() if "/" in resource and quantity != "0")
-    if find_accelerator(offered) is Accelerator.CPU:
+        devices.append({resource for resource, quantity in allocatable.items() if "/" in resource and quantity != "0"})
+    if find_accelerator(set(chain.from_iterable(devices))) is Accelerator.CPU:
         with suppress(NotFoundError):  # The cluster is older than Kubernetes 1.34.
-            names = {node.get("metadata", {}).get("name") for node in nodes}
-            slices = [item["spec"] for item in cluster.list_objects(RESOURCE_SLICES.path())]
-            drivers = {(item["driver"], item.get("nodeName")) for item in slices if item.get("devices")}
-            offered.update(driver for driver, node_name in drivers if node_name in names)
-    return offered
+            by_name = {node.get("metadata", {}).get("name"): found for node, found in zip(nodes, devices, strict=True)}
+            for item in cluster.list_objects(RESOURCE_SLICES.path()):
+                node_name = item["spec"].get("nodeName")
+                if item["spec"].get("devices") and node_name in by_name:
+                    by_name[node_name].add(item["spec"]["driver"])
+    return devices
 
 
 def find_accelerator(offered: Container[str]) -> Accelerator:
@@ -117,12 +139,7 @@ def find_accelerator(offered: Container[str]) -> Accelerator:
 
 
 def _check_nodes(cluster: Cluster) -> tuple[Health, str]:
-    ready = [
-        node
-        for node in cluster.list_objects("/api/v1/nodes")
-        if not node.get("spec", {}).get("unschedulable")
-        and any((entry["type"], entry["status"]) == ("Ready", "True") for entry in node["status"].get("conditions", ()))
-    ]
+    ready = _list_ready_nodes(cluster)
     if not ready:
         return Health.WARNING, "no node is ready and schedulable; run: kubectl get nodes"
     offered = list_devices(cluster, ready)
@@ -135,3 +152,39 @@ def _check_nodes(cluster: Cluster) -> tuple[Health, str]:
     if not any(vendor.resource in offered for vendor in VENDORS.values()):
         summary += "; jobs need a DRA claim, see docs/cluster/hardware.md"
     return Health.OK, summary
+
+
+def _list_ready_nodes(cluster: Cluster) -> list[Json]:
+    return [
+        node
+        for node in cluster.list_objects("/api/v1/nodes")
+        if not node.get("spec", {}).get("unschedulable")
+        and any((entry["type"], entry["status"]) == ("Ready", "True") for entry in node["status"].get("conditions", ()))
+    ]
+
+
+def _check_rdma(cluster: Cluster) -> tuple[Health, str] | tuple[Health, str, str]:
+    """Compare the RDMA devices of the accelerator nodes with what the namespace's default class requests."""
+    ready = _list_ready_nodes(cluster)
+    nodes = []
+    offered: Counter[str] = Counter()
+    for node, devices in zip(ready, _list_devices_per_node(cluster, ready), strict=True):
+        if find_accelerator(devices) is not Accelerator.CPU:
+            nodes.append(node)
+            offered.update(devices)
+    if len(nodes) < 2:
+        return Health.OK, "not needed with fewer than two accelerator nodes"
+    chosen: Json = {}
+    with suppress(ClassError):  # The check of the classes reports it.
+        default = select_class(cluster.list_objects(CLASSES.path()), cluster.namespace, None)
+        chosen = default.settings.get("network", {}).get("rdma", {})
+    resource = chosen.get("resourceName")
+    if resource and offered[resource]:
+        return Health.OK, f"the default class requests {resource}, which {offered[resource]} of {len(nodes)} nodes have"
+    if "mode" in chosen and not resource:
+        return Health.OK, f"the default class has chosen the mode {chosen['mode']}"
+    problem = "jobs on several nodes will use TCP, which can be slower than one node"
+    if resource:
+        problem = f"the default class requests {resource}, which no accelerator node has"
+    advice = suggest_rdma_settings(cluster, nodes)
+    return Health.WARNING, f"{problem}; {advice.explanation}", advice.class_settings

@@ -20,7 +20,7 @@ from ciuic_api.spec.datasets import list_dataset_volumes
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.rdma import selects_non_root_user
 from ciuic_api.spec.pod.security import build_security_defaults
-from ciuic_api.spec.pod.settings import CacheMedium, RdmaMode
+from ciuic_api.spec.pod.settings import CacheMedium
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.project import PackageIndex
 from ciuic_api.wire import agent_config
@@ -302,7 +302,7 @@ def _needs_root(job: Job) -> bool:
     if not job.uses_trainer_image or selects_non_root_user(job.spec.effective_template):
         return False
     # IPC_LOCK has no effect for other users, and the kubelet creates host directories that only root can write.
-    return rdma.mode is not RdmaMode.DISABLED or (cache is not None and cache.medium is CacheMedium.HOST_PATH)
+    return rdma.is_requested or (cache is not None and cache.medium is CacheMedium.HOST_PATH)
 
 
 # ---- Settings that depend on the pod template

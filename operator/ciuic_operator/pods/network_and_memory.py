@@ -30,7 +30,7 @@ def add_rdma(rdma: Rdma, pod: PodBody, trainer: dict[str, Any]) -> None:
     """Give a pod the RDMA devices, networks and rights that its job asks for. The pod template can override them."""
     if rdma.networks:  # Secondary networks are also useful without RDMA.
         pod["metadata"]["annotations"][NETWORKS_ANNOTATION] = rdma.networks
-    if rdma.mode is RdmaMode.DISABLED:
+    if not rdma.is_requested:
         return
     if rdma.resource_name:
         trainer["resources"].setdefault("limits", {})[rdma.resource_name] = str(rdma.count)
@@ -49,7 +49,7 @@ def add_agent_settings(config: AgentConfig, spec: JobSpec) -> AgentConfig:
     return replace(
         config,
         interface=spec.network.interface,
-        rdma=spec.network.rdma.mode is not RdmaMode.DISABLED,
+        rdma=spec.network.rdma.is_requested,
         require_rdma=spec.network.rdma.require,
         disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.DISABLED,
     )
@@ -78,6 +78,8 @@ def _describe_interface(spec: JobSpec) -> str:
 
 
 def _describe_rdma(rdma: Rdma) -> str:
+    if rdma.mode is None:
+        return "Not set (the operator adds no RDMA device)"
     details = []
     if rdma.resource_name:
         details.append(f"{rdma.count} x {rdma.resource_name}")

@@ -49,7 +49,7 @@ def explain_privileges(job: Job) -> str:
     hints = []
     if rdma.mode is RdmaMode.HOST_NETWORK:
         hints.append("network.rdma.mode HostNetwork needs the node's network; other modes do not.")
-    if rdma.mode is not RdmaMode.DISABLED and rdma.run_as_root is not False:
+    if rdma.is_requested and rdma.run_as_root is not False:
         hints.append(
             "RDMA needs root and IPC_LOCK to lock memory. If the nodes allow unlimited locked memory, set"
             " network.rdma.runAsRoot to false."

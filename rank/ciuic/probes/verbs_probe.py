@@ -1,7 +1,8 @@
 """A script that registers memory on RDMA devices: `python verbs_probe.py BYTES DEVICE...`.
 
 It runs in the Python of the job's image, so that it loads the same libibverbs and providers as NCCL. It prints a JSON
-object that maps each device that the library supports to an errno value, which is 0 on success.
+object. `registrations` maps each device that the library supports to an errno value, which is 0 on success, and
+`has_net_plugin` says whether NCCL will find its default network plugin.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from ctypes import CDLL, POINTER, addressof, byref, c_char, c_char_p, c_int, c_s
 
 ACCESS_FLAGS = 0b1
 """This allows only local writes. Some EFA adapters refuse remote access, and NCCL works on them without it."""
+NET_PLUGINS = ("libnccl-net.so", "librccl-net.so")
 SIGNATURES: dict[str, tuple[type, list[type]]] = {
     "ibv_get_device_list": (POINTER(c_void_p), [POINTER(c_int)]),
     "ibv_get_device_name": (c_char_p, [c_void_p]),
@@ -50,5 +52,15 @@ def _register_memory(verbs: CDLL, device: int, memory: mmap.mmap) -> int:
     return 0
 
 
+def has_library(name: str) -> bool:
+    """Return whether the dynamic linker finds a library. It may need others that only PyTorch loads, such as CUDA's."""
+    try:
+        CDLL(name)
+    except OSError as error:
+        return not str(error).startswith(f"{name}: cannot open shared object file")
+    return True
+
+
 if __name__ == "__main__":
-    print(json.dumps(probe_devices(int(sys.argv[1]), sys.argv[2:])))
+    registrations = probe_devices(int(sys.argv[1]), sys.argv[2:])
+    print(json.dumps({"registrations": registrations, "has_net_plugin": any(map(has_library, NET_PLUGINS))}))

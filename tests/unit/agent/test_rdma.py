@@ -2,6 +2,7 @@
 
 import errno
 import mmap
+import sys
 from dataclasses import replace
 from ipaddress import IPv6Address
 from pathlib import Path
@@ -10,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from ciuic.probes import verbs_probe
+from ciuic_agent.rdma import selection
 from ciuic_agent.rdma.ports import Gid, Port
 from ciuic_agent.rdma.selection import Inventory, matches_hca, read_nccl_settings, select_ports
 from ciuic_agent.rdma.transport import TransportDetector
@@ -31,6 +33,7 @@ POD = Inventory(
     nccl_version=(2, 27),
 )
 ONLY_FIRST = {"NCCL_IB_HCA": "=mlx5_1:1"}
+ONLY_OTHER = {"NCCL_IB_HCA": "=mlx5_10:1"}
 DISABLED = {"NCCL_IB_DISABLE": "1"}
 
 
@@ -42,7 +45,11 @@ def roce(address: str, is_v2: bool = True) -> Port:
     ("ports", "settings", "codes", "variables"),
     [
         ([IB, OTHER], {}, [], {}),
-        ([replace(IB, link_layer="Unknown")], {}, [], {}),
+        ([replace(IB, link_layer="Unknown")], {}, ["RdmaUnavailable", "RdmaPluginMissing"], DISABLED),
+        ([IB, OTHER], ONLY_FIRST, ["RdmaPortNotSelected"], {}),
+        ([IB, OTHER], {"NCCL_IB_HCA": "^=mlx5_10"}, [], {}),
+        ([IB, replace(OTHER, gigabits_per_second=25)], ONLY_FIRST, [], {}),
+        ([roce("::ffff:10.0.0.1"), replace(roce("fe80::1"), device="mlx5_2")], {}, ["RdmaGidMissing"], ONLY_OTHER),
         ([roce("fd00::1")], {}, [], {}),
         ([IB, DOWN], {}, [], ONLY_FIRST),
         ([IB, DOWN], ONLY_FIRST, [], {}),
@@ -51,10 +58,10 @@ def roce(address: str, is_v2: bool = True) -> Port:
         ([DOWN], {"NCCL_IB_DISABLE": "0"}, ["RdmaUnavailable", "RdmaPortDown"], {}),
         ([IB, replace(OTHER, gigabits_per_second=100)], {}, [], ONLY_FIRST),
         ([IB, replace(OTHER, gigabits_per_second=200)], {}, [], ONLY_FIRST),
-        ([roce("::ffff:10.0.0.1"), IB], {}, [], ONLY_FIRST),
+        ([roce("::ffff:10.0.0.1"), IB], {}, ["RdmaPortMismatch"], ONLY_FIRST),
         ([roce("::ffff:10.0.0.2")], {}, ["RdmaUnavailable", "RdmaGidMissing"], DISABLED),
         ([roce("::ffff:10.0.0.1", is_v2=False)], {}, ["RdmaUnavailable", "RdmaGidMissing"], DISABLED),
-        ([IB, roce("fe80::1")], {}, [], ONLY_FIRST),
+        ([IB, roce("fe80::1")], {}, ["RdmaGidMissing"], ONLY_FIRST),
         ([IB, roce("fe80::1")], {"NCCL_IB_HCA": "mlx5"}, ["RdmaGidMissing"], {}),
         ([replace(IB, gigabits_per_second=25), roce("fe80::1")], {}, ["RdmaGidMissing"], ONLY_FIRST),
         ([TWO_GIDS], {"NCCL_IB_GID_INDEX": "1"}, ["RdmaGidIndexInvalid"], {}),
@@ -108,6 +115,22 @@ def test_old_nccl_is_given_the_index_in_a_sparse_gid_table(
 
 def test_unused_port_is_explained_to_the_operator() -> None:
     assert select_ports(replace(POD, ports=[IB, DOWN]), True).unused_ports == "the port state is DOWN (mlx5_10:1)"
+
+
+@pytest.mark.parametrize("has_net_plugin", [True, None])
+def test_efa_is_usable_unless_the_plugin_is_known_to_be_missing(has_net_plugin: bool | None) -> None:
+    pod = replace(POD, ports=[replace(IB, link_layer="Unknown")], has_net_plugin=has_net_plugin)
+    assert select_ports(pod, require=True).findings == ()
+
+
+def test_probe_finds_a_plugin_even_if_it_cannot_be_loaded_without_pytorch(tmp_path: Path) -> None:
+    def has_plugin() -> bool:
+        environ = {"LD_LIBRARY_PATH": str(tmp_path)}
+        return bool(selection._run_probe(sys.executable, ["mlx5_0"], environ).has_net_plugin)
+
+    assert not has_plugin()
+    (tmp_path / "libnccl-net.so").write_text("not loadable")
+    assert has_plugin()
 
 
 def test_probe_accepts_an_adapter_without_remote_access() -> None:

@@ -32,6 +32,7 @@ class FakeCluster:
         self.attempt = 1
         self.state = "Running"
         self.failure: Json = {}
+        self.network: Json = {"rdma": {"mode": "HostNetwork"}}
 
     def find_class(self, _requested: str | None) -> JobClass:
         return JobClass()
@@ -64,7 +65,7 @@ class FakeCluster:
             "checkpoints": {"lastCheckpoint": checkpoint, "restored": checkpoint},
             "failureHistory": [self.failure | {"cause": "", "at": ""}] if self.failure else [],
         }
-        spec = self.jobs[name]["spec"] | {"network": {"rdma": {"mode": "HostNetwork"}}}
+        spec = self.jobs[name]["spec"] | {"network": self.network}
         return {"metadata": {"name": name, "namespace": "team"}, "spec": spec, "status": status | self.changes}
 
     def list_pods(self, job: Json) -> list[Json]:
@@ -166,3 +167,12 @@ def test_job_inherits_the_store_but_not_the_run_or_a_script_image() -> None:
 def test_missing_store_is_explained() -> None:
     with pytest.raises(ClientError, match="--checkpoint-path"):
         build_job("selftest", {}, {"checkpoint": {"path": None}}, 60)
+
+
+def test_gpus_on_sockets_are_a_warning_without_rdma(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = FakeCluster({"transport": "Socket"})
+    cluster.network = {}
+    monkeypatch.setattr(kube, "connect", lambda *_: cluster)
+    result = CliRunner().invoke(app, ["selftest", "--timeout", "1", "--checkpoint-path", "s3://bucket"])
+    assert [line.split()[0] for line in result.stdout.splitlines() if " WARN " in line] == ["transport"]
+    assert result.exit_code == 0 and "doctor" in result.stdout

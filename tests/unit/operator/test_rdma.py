@@ -91,10 +91,12 @@ def test_conflicting_settings_are_rejected(rdma: Json, fields: Json, error: str)
         build_pod_spec(rdma, **fields)
 
 
-def observe(before: JobStatus, rdma: Json, *uses: TransportUse | None) -> tuple[JobStatus, list[tuple[str, bool]]]:
+def observe(
+    before: JobStatus, rdma: Json, *uses: TransportUse | None, **fields: Any
+) -> tuple[JobStatus, list[tuple[str, bool]]]:
     """Return the next status, and the kind of each alert with whether it is a resolution."""
     reports = {slot: replace(training_report(slot), transport=use) for slot, use in enumerate(uses)}
-    after = planner.plan(world(job(before, network={"rdma": rdma}), PODS, reports)).status
+    after = planner.plan(world(job(before, network={"rdma": rdma}, **fields), PODS, reports)).status
     return after, [(alert.kind, alert.resolved) for alert in detect_alerts(job(after), before, NOW)]
 
 
@@ -120,9 +122,20 @@ def test_gpu_direct_needs_all_pods(first: bool | None, second: bool | None, expe
     assert observe(after, SHARED, SOCKET, SOCKET)[0].gpu_direct_rdma is None
 
 
-def test_sockets_are_normal_without_rdma() -> None:
-    after, alerts = observe(status(), {}, SOCKET, SOCKET)
-    assert after.transport is Transport.SOCKET and alerts == []
+@pytest.mark.parametrize(
+    ("accelerator", "rdma", "warns"),
+    [
+        ("cpu", {}, False),
+        ("nvidia", {"mode": "Disabled"}, False),
+        ("nvidia", {}, True),
+        ("nvidia", {"networks": "a"}, True),
+    ],
+)
+def test_gpus_on_sockets_warn_unless_someone_has_chosen_that(accelerator: str, rdma: Json, warns: bool) -> None:
+    after, alerts = observe(status(), rdma, SOCKET, SOCKET, accelerator=accelerator)
+    assert after.transport is Transport.SOCKET and alerts == [("TransportDegraded", False)] * warns
+    assert after.state is State.RUNNING
+    assert observe(after, rdma, RDMA, RDMA, accelerator=accelerator)[0].warnings == ()
 
 
 def test_required_rdma_fails_only_a_job_that_runs_over_sockets() -> None:

@@ -18,45 +18,51 @@ class RdmaMode(enum.StrEnum):
     DRA = "DRA"
 
 
+_MODE = "(has(self.mode) ? self.mode : 'Disabled')"
+
+
 class Rdma(Schema):
     """Configures RDMA devices for the training pods."""
 
     model_config = with_rules(
         cel(
-            "self.mode != 'SharedDevice' || has(self.resourceName)",
+            f"{_MODE} != 'SharedDevice' || has(self.resourceName)",
             "network.rdma.resourceName is required with mode SharedDevice; name the device plugin's resource,"
             " for example rdma/hca_shared_devices_a",
         ),
         cel(
-            "self.mode != 'SRIOV' || has(self.resourceName) && has(self.networks)",
+            f"{_MODE} != 'SRIOV' || has(self.resourceName) && has(self.networks)",
             "network.rdma.resourceName and networks are required with mode SRIOV; name the resource of the virtual"
             " functions and their NetworkAttachmentDefinition",
         ),
         cel(
-            "!(self.mode in ['Disabled', 'DRA']) || !has(self.resourceName)",
-            "network.rdma.resourceName has no effect with mode Disabled or DRA; set mode: SharedDevice or remove it",
+            f"!({_MODE} in ['Disabled', 'DRA']) || !has(self.resourceName)",
+            "network.rdma.resourceName has no effect without a mode, or with mode Disabled or DRA; set"
+            " mode: SharedDevice or remove it",
         ),
         cel(
             "has(self.resourceName) || self.count == 1",
             "network.rdma.count has no effect without resourceName; remove it",
         ),
         cel(
-            "(self.mode == 'DRA') == has(self.resourceClaimTemplateName)",
+            f"({_MODE} == 'DRA') == has(self.resourceClaimTemplateName)",
             "network.rdma.resourceClaimTemplateName and mode DRA require each other; set both or neither",
         ),
         cel(
-            "self.mode != 'HostNetwork' || !has(self.networks)",
+            f"{_MODE} != 'HostNetwork' || !has(self.networks)",
             "network.rdma.networks has no effect with mode HostNetwork; remove it",
         ),
         cel(
-            "self.mode != 'Disabled' || !self.require && !has(self.runAsRoot)",
-            "network.rdma.require and runAsRoot have no effect with mode Disabled; set a mode or remove them",
+            f"{_MODE} != 'Disabled' || !self.require && !has(self.runAsRoot)",
+            "network.rdma.require and runAsRoot have no effect without a mode, or with mode Disabled; set a mode or"
+            " remove them",
         ),
     )
 
-    mode: RdmaMode = RdmaMode.DISABLED
+    mode: RdmaMode | None = None
     """How pods get RDMA devices: from the shared device plugin, as SR-IOV virtual functions through Multus, in the
-    node's network namespace, or through dynamic resource allocation. See docs/cluster/network.md."""
+    node's network namespace, or through dynamic resource allocation. Without a mode, pods get none, and a GPU job on
+    several nodes warns when it uses TCP. `Disabled` accepts TCP without that warning. See docs/cluster/network.md."""
     resource_name: Annotated[str | None, Field(min_length=1, max_length=253)] = None
     """Name of the device plugin's resource, for example rdma/hca_shared_devices_a."""
     count: Annotated[int, bounded(1, 64)] = 1
@@ -70,6 +76,10 @@ class Rdma(Schema):
     run_as_root: bool | None = None
     """Whether the trainer runs as root, which the IPC_LOCK capability needs. By default, the chart's trainer image runs
     as root and other images keep their user. False also omits IPC_LOCK, so nodes need a higher memlock limit."""
+
+    @property
+    def is_requested(self) -> bool:
+        return self.mode not in (None, RdmaMode.DISABLED)
 
 
 class Network(Schema):

@@ -1,14 +1,19 @@
-"""Reports which transport the collectives use, and acts when a job that requested RDMA uses sockets."""
+"""Reports which transport the collectives use, and acts when TCP sockets slow a job down."""
 
 from dataclasses import replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.spec.pod.settings import RdmaMode
 from ciuic_api.status.job import INACTIVE_STATES, JobStatus
 from ciuic_api.wire.messages import Transport, TransportUse
 from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan, fail_job
 from ciuic_operator.model.status import find_warning, join_sentences, update_status
 from ciuic_operator.model.world import World
+
+NOT_REQUESTED = (
+    "The GPUs of different pods communicate over TCP sockets, because network.rdma.mode is not set. This can be slower"
+    " than one node alone. Run `kubectl deepseek doctor` for the RDMA settings of this cluster. To accept TCP, set"
+    " network.rdma.mode: Disabled in the job or its class."
+)
 
 
 def enforce_required_rdma(world: World) -> Plan | None:
@@ -45,14 +50,20 @@ def update_transport(world: World, plan: Plan) -> Plan:
 
 
 def check_transport(world: World, status: JobStatus) -> Detection:
-    """Report a job that requested RDMA and uses sockets."""
-    if world.job.spec.network.rdma.mode is RdmaMode.DISABLED:
+    """Report a job that uses sockets, unless someone has chosen that or it trains on CPUs without requesting RDMA."""
+    rdma = world.job.spec.network.rdma
+    has_accelerators = world.job.spec.vendor.resource is not None
+    expects_rdma = rdma.is_requested or (rdma.mode is None and has_accelerators)
+    if not expects_rdma:
         return None
     if status.transport is Transport.RDMA or status.state in INACTIVE_STATES:
         return None
     if find_warning(status, Reason.TRANSPORT_DEGRADED) is not None:
         return KEEP  # Pods report one after another, and naming a different one would emit another event.
-    return _describe_sockets(_collect_transports(world))
+    notice = _describe_sockets(_collect_transports(world))
+    if notice is not None and not rdma.is_requested:
+        return Notice(NOT_REQUESTED)
+    return notice
 
 
 def _collect_transports(world: World) -> dict[int, TransportUse]:
