@@ -19,7 +19,7 @@ import socket
 import ssl
 import threading
 import time
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -47,6 +47,8 @@ TOTAL_RATE = 50.0
 OVERLOAD_FACTOR = 10
 """While all sources of a port together open more connections per second, each one counts this many times."""
 MAX_SOURCES = 4096
+MAX_WAITING_CONNECTIONS = 2048
+"""This exceeds the number of requests that an API server handles at once, which is 600 by default."""
 ACCEPT_BATCH = 64
 ACCEPT_PAUSE_SECONDS = 0.02
 TRUSTED_CONNECTION_BYTES = 4 * 1024**2
@@ -366,6 +368,78 @@ class Listener:
         if not owner.connections:
             owners = self._tenants if connection.is_trusted else self._sources
             del owners[owner.name]
+
+
+class QueueingListener(Listener):
+    """Lets connections wait for their turn instead of refusing them, for a client that speaks for many users.
+
+    The API server cannot prove who it is, and its address depends on the cluster's network. A limit for each source
+    would let one of its users lock out the others. Here all sources share `Limits.rate_per_source` and take turns, so
+    a flood costs a bounded amount of time and only delays the others. A waiting connection costs only its socket.
+    """
+
+    def __init__(
+        self, routes: Mapping[tuple[str, str], Handler], limits: Limits, on_drop: Callable[[str], None]
+    ) -> None:
+        super().__init__(routes, limits, on_drop)
+        self._shared_rate = _build_bucket(limits.rate_per_source)
+        self._queues: dict[str, deque[socket.socket]] = {}
+        """The waiting connections of each source, in the order in which the sources get their turns."""
+        self._waiting = 0
+        self._next_turn: asyncio.TimerHandle | None = None
+
+    async def stop(self, seconds: float = 1.0) -> None:
+        while self._queues:
+            self._take_waiting(next(iter(self._queues))).close()
+        await super().stop(seconds)
+
+    def _accept(self, listening: socket.socket) -> None:
+        for _ in range(ACCEPT_BATCH):
+            try:
+                client, address = listening.accept()
+            except BlockingIOError:
+                break
+            except OSError:  # For example, the process has no free file descriptor.
+                self._pause_accepting(listening)
+                break
+            self._queues.setdefault(address[0], deque()).append(client)
+            self._waiting += 1
+            if self._waiting > MAX_WAITING_CONNECTIONS:
+                self._take_waiting(max(self._queues, key=lambda source: len(self._queues[source]))).close()
+                self._on_drop("connections")
+        if self._next_turn is None:
+            self._admit_waiting()
+
+    def _admit_waiting(self) -> None:
+        self._next_turn = None
+        while not self._shared_rate.delay_seconds():
+            address = next(filter(self._has_free_slot, self._queues), None)
+            is_full = len(self._anonymous) >= self._limits.connections
+            displaced = _find_old_connection(self._anonymous) if is_full else None
+            if address is None or (is_full and displaced is None):
+                break
+            self._admit(self._take_waiting(address), address, displaced)
+        if self._queues:
+            self._next_turn = asyncio.get_running_loop().call_later(ACCEPT_PAUSE_SECONDS, self._admit_waiting)
+
+    def _has_free_slot(self, address: str) -> bool:
+        source = self._sources.get(address)
+        return source is None or len(source.connections) < self._limits.connections_per_source
+
+    def _take_waiting(self, address: str) -> socket.socket:
+        """Remove the oldest waiting connection of a source, and move the source to the end of the line."""
+        queue = self._queues.pop(address)
+        client = queue.popleft()
+        self._waiting -= 1
+        if queue:
+            self._queues[address] = queue
+        return client
+
+    def _get_source_rate(self, address: str) -> TokenBucket:
+        return self._shared_rate
+
+    def _charge(self, connection: Connection, tokens: float) -> None:
+        self._shared_rate.consume(tokens)
 
 
 class ThreadedListener(Listener):

@@ -14,7 +14,7 @@ webhooks:
     admissionReviewVersions: [v1]
     sideEffects: None
     failurePolicy: Fail
-    timeoutSeconds: 10
+    timeoutSeconds: 30 # During a flood, requests wait for their turn.
     clientConfig:
       service:
         name: {{ include "deepseekjob.agentServerService" . }}

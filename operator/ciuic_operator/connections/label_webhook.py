@@ -13,7 +13,7 @@ from collections.abc import Callable
 import msgspec
 from aiohttp import web
 
-from ciuic_api.aio.listener import Limits, Listener
+from ciuic_api.aio.listener import Limits, QueueingListener
 from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
 from ciuic_operator.connections.errors import OperatorError
@@ -23,8 +23,9 @@ log = logging.getLogger(__name__)
 
 PATH = "/checkpoint-label"
 CA_SYNC_INTERVAL_SECONDS = 10.0
-LIMITS = Limits(connections=128, connections_per_source=64, request_bytes=7 * 2**20, rate_per_source=50)
-"""An AdmissionReview holds the old and the new object, and the API server limits each to 3 MiB."""
+LIMITS = Limits(connections=128, connections_per_source=64, request_bytes=7 * 2**20, rate_per_source=100)
+"""An AdmissionReview holds the old and the new object, and the API server limits each to 3 MiB. At this rate, even a
+full queue is served within the webhook's timeout of 30 s."""
 
 
 class _Checkpoint(msgspec.Struct):
@@ -94,7 +95,7 @@ async def serve_webhook(
     on_drop: Callable[[str], None] = lambda limit: None,
 ) -> None:
     """Serve the webhook and keep its CA bundle up to date until canceled. Raises OSError if the port is in use."""
-    listener = Listener({("POST", PATH): _handle_review}, LIMITS, on_drop)
+    listener = QueueingListener({("POST", PATH): _handle_review}, LIMITS, on_drop)
     listener.start(port, tls=tls)
     try:
         await _sync_ca_bundle(kube, get_ca_pem)

@@ -10,6 +10,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from ciuic_api.aio.listener import QueueingListener
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH as LABEL
 from ciuic_operator.connections import label_webhook
 from ciuic_operator.connections.agent_server.certificates import (
@@ -83,3 +84,27 @@ async def test_server_survives_bad_requests_and_a_recreated_configuration(
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         await transport.close()
+
+
+async def test_flood_through_one_address_delays_requests_but_rejects_none() -> None:
+    """The API server sends the requests of all tenants from one address. Other addresses hold idle connections."""
+    drops: list[str] = []
+    listener = QueueingListener({("POST", "/"): label_webhook._handle_review}, label_webhook.LIMITS, drops.append)
+    port = listener.start(0, "127.0.0.1")
+    idle = [
+        await asyncio.open_connection("127.0.0.1", port, local_addr=(f"127.0.1.{n % 3 + 1}", 0)) for n in range(200)
+    ]
+
+    async def send_review(session: aiohttp.ClientSession) -> int:
+        async with session.post(f"http://127.0.0.1:{port}", json={"request": {"uid": "u", "object": {}}}) as response:
+            assert len(listener._anonymous) <= label_webhook.LIMITS.connections
+            return response.status
+
+    try:
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
+            assert await asyncio.gather(*(send_review(session) for _ in range(600))) == [200] * 600
+        assert "connections" in drops and not listener._shared_rate.is_full(), "idle connections have made room"
+    finally:
+        for _, writer in idle:
+            writer.close()
+        await listener.stop()
