@@ -30,7 +30,7 @@ from ciuic_api.wire.messages import CheckpointUse, Finding, ScriptCheckpoint
 from ciuic_store.backends.base import StoreError, StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, SaveKind
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileRole, SaveKind
 
 logger = logging.getLogger(__name__)
 
@@ -141,6 +141,8 @@ class Attempt:
         self._directory: Path | None = None
         self._exited_at = self._answered_at = self._abandoned_at = math.inf
         self._problem = ""
+        self._later_saves: tuple[str, list[Finding]] = "", []
+        """The token of the last save that `_check_later_saves` has seen, and its result."""
         self._unprotected_saves = UnprotectedSaves()
         self.update: CheckpointPart | None = None
         self.final_update: CheckpointPart | None = None
@@ -441,6 +443,7 @@ class Attempt:
             stage_number = len(earlier) + 1
             stage_offset = min(max(0, offset), 2**62)
         findings = [finding for record in processes.observations for finding in record.findings]
+        findings += self._check_later_saves(processes)
         latest = next((record for record in reversed(processes.observations) if record.stages), Observations())
         mirrors_results = watcher.tracker.has_written and not watcher.activity.steps  # It may have no state to save.
         return CheckpointUse(
@@ -466,6 +469,18 @@ class Attempt:
             ),
             has_no_outputs=self.has_left_nothing,
         )
+
+    def _check_later_saves(self, processes: ProcessObserver) -> list[Finding]:
+        """Warn if the saves that are still to come will fill the node's disk. It is measured once after each save."""
+        part = self.watcher.newest
+        has_saved = part is not None and part.checkpoint.attempt == self.watcher.attempt
+        if part is None or not has_saved or self.watcher.ending is not None or self._disk.is_persistent(part.root):
+            return []
+        if self._later_saves[0] != part.token:
+            planned = [record.save.later_saves for record in processes.observations if record.save is not None]
+            count = max((number for number in planned if number is not None), default=1)
+            self._later_saves = part.token, check_later_saves(part, count, self._disk.measure_room_before_eviction())
+        return self._later_saves[1]
 
     def list_unprotected(self) -> list[str]:
         """Return the paths that no update can have. A directory above the file limit only causes a warning."""
@@ -524,6 +539,24 @@ class Attempt:
             cause = f"The checkpoint was restored without {name_files(missing)}, which no pod and no store has intact."
             findings.append(Finding(cause, "If the script needs these files, restart it from an older checkpoint."))
         return findings
+
+
+def check_later_saves(part: CheckpointPart, count: int, room_bytes: int) -> list[Finding]:
+    """Return a warning if `count` more saves of the size of this one need more than `room_bytes`."""
+    save_bytes = sum(entry.version.size_bytes for entry in part.files.values() if entry.role is FileRole.SAVE)
+    if room_bytes < 0 or count * save_bytes <= room_bytes:  # A disk that is already too full has its own warning.
+        return []
+    expected = "its next save" if count == 1 else f"{count} more saves"
+    cause = (
+        f"The pod will be evicted for lack of disk space. The script is going to write {expected} of"
+        f" {format_bytes(save_bytes)} to {part.root}, but the node's disk has room for {room_bytes // save_bytes}"
+        f" ({format_bytes(room_bytes)})."
+    )
+    remedy = (
+        "Keep fewer saves (save_total_limit in the Hugging Face Trainer), mount a volume at that directory, or use"
+        " nodes with a larger disk."
+    )
+    return [Finding(cause, remedy)]
 
 
 def name_files(paths: Sequence[str]) -> str:

@@ -55,6 +55,7 @@ logger = logging.getLogger(__name__)
 Record = TypeVar("Record")
 MAX_FILES = 200_000
 MAX_WRITTEN = 4096
+EVICTION_FREE_FRACTION = 0.1
 USAGE_SECONDS = 5.0
 """The use of a size limit is added up from the files, at most this often."""
 JOURNAL = "journal.json"
@@ -463,6 +464,11 @@ class Disk:
             self._measured_at = time.monotonic()
             self._used_bytes = sum(sizes.values())
         return min(free_bytes, limits[mount] - self._used_bytes)
+
+    def measure_room_before_eviction(self) -> int:
+        """Return how many bytes can be written before the kubelet evicts the pod, with its default threshold."""
+        usage = shutil.disk_usage(self.base)
+        return min(self.measure_free_bytes(is_exact=True), usage.free - int(EVICTION_FREE_FRACTION * usage.total))
 
     def has_room(self, copy_bytes: int, save_bytes: int) -> bool:
         """Return whether the script could still save twice after a copy. It may write a save before it deletes one."""

@@ -729,6 +729,7 @@ class CheckpointEvents:
         step: int | None = None,
         kept: Sequence[PathLike] = (),
         defect: CauseAndRemedy | None = None,
+        later_saves: int | None = None,
     ) -> None:
         """Report that a save has finished, including its callbacks and asynchronous writes.
 
@@ -741,6 +742,8 @@ class CheckpointEvents:
             kept: Older checkpoints that a resume also needs, such as the best one.
             defect: A tuple of two sentences, a cause and a remedy, if a resume from this step is known to be inexact.
                 It must be equal on all ranks. The job warns at once, and never reports such a resume as Verified.
+            later_saves: How many more saves the directory will hold at its fullest. The job warns if they will not fit
+                on the node's disk. By default, it expects one.
         """
         path = _resolve(path)
         if path in self._unprotected:
@@ -771,7 +774,7 @@ class CheckpointEvents:
                 self._update(**still_open)
                 return
             job_step = None if step is None else self.to_job_step(step)
-            save = replace(begun, scope=scope, step=job_step, kept=tuple(map(_resolve, kept)))
+            save = replace(begun, scope=scope, step=job_step, kept=tuple(map(_resolve, kept)), later_saves=later_saves)
             if scope is Scope.FILES and self.last_save is not None and self._is_in_saved_step():
                 save = _combine_saves(self.last_save, save)
             save = replace(save, finished_at=time.monotonic(), defect=Finding(*defect) if defect else None)

@@ -87,6 +87,8 @@ class Save:
     """The monotonic time, which tells two saves of one path and step apart."""
     defect: Finding | None = None
     """The part of the training that a resume from this save is known to lose."""
+    later_saves: int | None = None
+    """How many more saves the directory will hold at its fullest, if the framework knows."""
 
     @property
     def known_step(self) -> int:

@@ -36,7 +36,7 @@ def export(name):
     write(name)
     checkpoints.report_written(root / name)
 
-def save(step, *older, size=1):
+def save(step, *older, size=1, later_saves=None):
     checkpoints.begin_save(root / f"checkpoint-{step}")
     write(f"checkpoint-{step}/rank_{rank}.bin", f"{step}" * size)
     write(f"checkpoint-{step}/zero_pp_rank_{rank}_mp_rank_00_optim_states.pt")
@@ -44,7 +44,7 @@ def save(step, *older, size=1):
         checkpoints.report_written(root / "latest")
         write("latest", f"checkpoint-{step}")
     kept = [root / name for name in older]
-    checkpoints.finish_save(root / f"checkpoint-{step}", Scope.RANK, step=step, kept=kept)
+    checkpoints.finish_save(root / f"checkpoint-{step}", Scope.RANK, step=step, kept=kept, later_saves=later_saves)
 
 BEGIN
 print(f"training from {origin};", flush=True)

@@ -305,6 +305,17 @@ async def test_first_save_warns_if_a_restore_would_not_fit(job: Job) -> None:
     await job.server.wait_for_report(1, "the warning", lambda report: "must download 2" in str(report.checkpoint_use))
 
 
+async def test_first_save_warns_if_the_later_ones_will_not_fit(job: Job) -> None:
+    def has_warning(report: Report) -> bool:
+        return "5 more saves of 2 MiB" in str(report.checkpoint_use) and "room for 3 " in str(report.checkpoint_use)
+
+    await job.launch(FRAMEWORK, shared=False, volume_limits={str(job.base / "disk-0"): 9 * 2**20})
+    await job.execute("save(10, size=2**20, later_saves=5)")
+    await job.server.wait_for_report(0, "the warning", has_warning)
+    await job.execute("save(20, size=2**20, later_saves=1)")
+    await job.server.wait_for_report(0, "its end", lambda report: "evicted" not in str(report.checkpoint_use))
+
+
 async def test_best_checkpoint_is_stored_once_and_retained(job: Job) -> None:
     job.create_pod(0, FRAMEWORK, shared=False, nodes=1)
     await job.stop_ranks()

@@ -209,7 +209,7 @@ class _Session:
                 result = original(trainer, *args, **kwargs)
         finally:
             self._is_saving = False
-        self._written = path, trainer.state
+        self._written = path, trainer
         if not getattr(getattr(trainer, "control", None), "should_save", False):
             self._finish_save()  # The loop did not ask for this save, so no callback follows.
         return result
@@ -219,13 +219,15 @@ class _Session:
         """Report the checkpoint that was written last, if there is one. A resume also needs the best one."""
         if self._written is None:
             return
-        (path, state) = self._written
+        (path, trainer) = self._written
         self._written = None
-        best = getattr(state, "best_model_checkpoint", None)
+        best = getattr(trainer.state, "best_model_checkpoint", None)
         step = int(path.name.rpartition("-")[2])
         kept = [best] if best and Path(best) != path else []
         defect = self._loop.find_defect() if self._loop is not None else None
-        checkpoints.finish_save(path, Scope.RANK, step=step, kept=kept, defect=defect)
+        checkpoints.finish_save(
+            path, Scope.RANK, step=step, kept=kept, defect=defect, later_saves=_count_later_saves(trainer, path)
+        )
 
     # --- Events ---
 
@@ -545,6 +547,22 @@ def _is_state_gathered(trainer: Any) -> bool:
     if trainer.is_deepspeed_enabled:
         return bool(trainer.model_wrapped.zero_optimization_stage() == 0)
     return "FULL" in str(getattr(_get_fsdp_plugin(trainer), "state_dict_type", "FULL"))
+
+
+def _count_later_saves(trainer: Any, newest: Path) -> int | None:
+    """Return how many more checkpoints the directory will hold at its fullest, or None if that is not planned."""
+    state = trainer.state
+    strategy = getattr(trainer.args, "save_strategy", None)
+    interval_steps = getattr(state, "save_steps", None)
+    if strategy == "steps" and interval_steps:
+        remaining = math.ceil((state.max_steps - state.global_step) / interval_steps)
+    elif strategy == "epoch":
+        remaining = math.ceil(state.num_train_epochs - (state.epoch or 0))
+    else:
+        return None
+    if limit := getattr(trainer.args, "save_total_limit", None):  # The Trainer saves first, and deletes afterwards.
+        remaining = min(remaining, limit + 1 - len(list(newest.parent.glob("checkpoint-*"))))
+    return max(0, int(remaining))
 
 
 def _find_save_path(trainer: Any, trial: object) -> Path | None:
