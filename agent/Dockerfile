@@ -1,5 +1,5 @@
 # The self-contained agent, which an init container copies into every training pod. Build it from the repository root:
-#   docker build -f agent/Dockerfile -t ciuic/deepseekjob-agent:0.1.0 .
+#   docker build -f agent/Dockerfile -t registry.example.com/ml/deepseekjob-agent:0.1.0 .
 # Optional: --secret id=ca (certificate bundle), --secret id=registry (shell exports for pip) and
 # --build-context wheels=DIR (local packages); none of them ends up in a layer.
 ARG BASE=docker.io/library/debian:bookworm-slim

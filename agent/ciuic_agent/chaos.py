@@ -14,8 +14,11 @@ def main(arguments: Sequence[str], environ: Mapping[str, str]) -> str:
     """Inject the fault and return a description of the affected process. Exits with an error message on failure."""
     fault = Chaos(arguments[0])
     rank = int(arguments[1])
-    if not agent_config.decode(environ[agent_config.ENV]).chaos:
+    config = agent_config.decode(environ[agent_config.ENV])
+    if not config.chaos:
         sys.exit("fault injection is disabled in this pod, which was created without the chart value chaos.allowed")
+    if fault is Chaos.DISK and config.shm_limit is not agent_config.ShmLimit.FIELD:
+        sys.exit("the fault disk fills /dev/shm, which could take the node's memory; set memory.shm in the job first")
     attempt_dir = find_latest_attempt(environ)
     try:
         if attempt_dir is None:

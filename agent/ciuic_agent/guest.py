@@ -59,6 +59,7 @@ class GuestAgent:
             host="Machine",
             persistent_paths=("/",),
             private_shm_directory=None,
+            shm_limit=None,
             volume_limits={},
             disk_limit_bytes=0,
             memory_limit_bytes=0,

@@ -49,7 +49,6 @@ class Host(ABC):
     memory_tier_name: str
     memory_tier_remedy: str
     memory_remedy: str
-    shm_remedy: str
     trainer_options: str
     """The options of the built-in trainer's interpreter."""
 
@@ -101,7 +100,6 @@ class Pod(Host):
     memory_tier_name = "the memory volume"
     memory_tier_remedy = "remove its sizeLimit from spec.podTemplate"
     memory_remedy = "raise limits.memory in spec.resources"
-    shm_remedy = "raise memory.shm"
     trainer_options = "-u"
 
     def find_trainer_python(self, environ: Mapping[str, str]) -> str:
@@ -144,7 +142,6 @@ class Machine(Host):
     memory_tier_name = "the run's share of /dev/shm"
     memory_tier_remedy = "enlarge /dev/shm"
     memory_remedy = "use less memory"
-    shm_remedy = "free space or enlarge the volume"
     trainer_options = "-uP"  # The user's working directory may have any modules.
 
     def find_trainer_python(self, environ: Mapping[str, str]) -> str:

@@ -85,7 +85,7 @@ class MainLoop:
         self.runner = AttemptRunner(setup, self.pod, self._checkpoints, marker=marker, wakeup=self._wakeup)
         self._host = get_host(setup.config)
         self._resource_pressure = ResourceMonitor(
-            self._host, setup.launcher.memory_dir, setup.launcher.disk_dir, self._wakeup.set_threadsafe
+            setup.config, setup.launcher.memory_dir, setup.launcher.disk_dir, self._wakeup.set_threadsafe
         )
         self._reporter = Reporter(self.pod, self.runner, self._checkpoints, self._resource_pressure)
         self._archiver = archiver

@@ -15,8 +15,9 @@ from stat import S_ISDIR
 from ciuic.protocol.units import format_bytes
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
-from ciuic_agent.host import POD, Host
+from ciuic_agent.host import POD, Host, get_host
 from ciuic_agent.threads import Worker
+from ciuic_api.wire.agent_config import AgentConfig, ShmLimit
 from ciuic_store.volume_watch import watch_volume
 
 POLL_SECONDS = 5.0
@@ -72,7 +73,9 @@ def update_warnings(previous: Mapping[str, str], headrooms: Iterable[Headroom]) 
     return warnings
 
 
-def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume], host: Host = POD) -> Iterator[Headroom]:
+def compute_headroom(
+    memory: MemoryStats, volumes: Iterable[Volume], host: Host = POD, shm_limit: ShmLimit | None = None
+) -> Iterator[Headroom]:
     """Yield the remaining capacity of the pod's memory and volumes. Each message is meant to follow the pod's name."""
     if memory.limit_bytes:
         used = f"{format_bytes(memory.used_bytes)} of {format_bytes(memory.limit_bytes)}"
@@ -97,7 +100,9 @@ def compute_headroom(memory: MemoryStats, volumes: Iterable[Volume], host: Host 
                 resource="node", free_fraction=free_fraction, threshold=MIN_NODE_FREE_FRACTION, message=message
             )
         elif volume.free_bytes < SUFFICIENT_BYTES:
-            remedy = host.shm_remedy if volume.path == "/dev/shm" else "free space or enlarge the volume"
+            remedy = "free space or enlarge the volume"
+            if volume.path == "/dev/shm" and shm_limit is not None:
+                remedy = shm_limit.remedy
             message = f"has {free} left in {volume.path}; {remedy}"
             yield Headroom(resource=volume.path, free_fraction=free_fraction, message=message)
         if volume.total_inodes and 0 <= volume.free_inodes < SUFFICIENT_INODES:  # Ceph reports -1
@@ -156,11 +161,12 @@ def list_guest_volumes(paths: Iterable[Path]) -> Iterator[Volume]:
 class ResourceMonitor:
     """Polls memory and disk usage in a dedicated thread, because a network volume can block forever."""
 
-    def __init__(self, host: Host, memory_tier: Path, disk_dir: Path, on_change: Callable[[], None]) -> None:
+    def __init__(self, config: AgentConfig, memory_tier: Path, disk_dir: Path, on_change: Callable[[], None]) -> None:
         """Create the monitor. `on_change` is called in its thread whenever a resource warning is raised or cleared."""
         self._memory_tier = memory_tier
-        self._host = host
-        self._directories = host.list_used_directories(disk_dir)
+        self._host = get_host(config)
+        self._shm_limit = config.shm_limit
+        self._directories = self._host.list_used_directories(disk_dir)
         self._on_change = on_change
         self._warnings: Mapping[str, str] = {}
 
@@ -177,7 +183,7 @@ class ResourceMonitor:
                 volumes = list_guest_volumes(self._directories)
             else:
                 volumes = list_volumes(Path("/proc/self/mounts").read_text(), self._memory_tier)
-            headrooms = compute_headroom(cgroup_memory.read_memory_stats(), volumes, self._host)
+            headrooms = compute_headroom(cgroup_memory.read_memory_stats(), volumes, self._host, self._shm_limit)
             warnings = update_warnings(self._warnings, headrooms)
             if warnings != self._warnings:
                 self._warnings = warnings

@@ -18,7 +18,7 @@ from ciuic.protocol.accelerators import parse_vendor
 from ciuic_agent.host import get_host
 from ciuic_agent.preflight.benchmark import run_benchmark
 from ciuic_agent.preflight.gpus import GpuCheck, check_gpus, describe_as_warning, describe_unknown
-from ciuic_agent.preflight.network import UPDATE_ADVICE, check_network, has_lost_link, run_probe, start_probe_server
+from ciuic_agent.preflight.network import check_network, has_lost_link, run_probe, start_probe_server
 from ciuic_agent.preflight.software import check_software, read_nccl_version
 from ciuic_agent.preflight.trainer import check_trainer
 from ciuic_agent.ranks.launch import Launcher
@@ -52,11 +52,8 @@ def check_shared_memory(config: AgentConfig, environ: Mapping[str, str]) -> Pref
     if size >= get_host(config).min_shm_bytes:
         return Preflight()
     message = f"/dev/shm has {size // 2**20} MiB, but collective operations need at least 64 MiB"
-    return Preflight(
-        findings=(
-            PreflightProblem(code="SharedMemory", message=message, remedy=f"{UPDATE_ADVICE} a larger memory.shm"),
-        )
-    )
+    remedy = config.shm_limit.remedy if config.shm_limit else "enlarge it"
+    return Preflight(findings=(PreflightProblem(code="SharedMemory", message=message, remedy=remedy),))
 
 
 CHECKS: tuple[Callable[[AgentConfig, Mapping[str, str]], Preflight], ...] = (

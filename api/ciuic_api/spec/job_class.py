@@ -30,6 +30,7 @@ from .checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, S3
 from .job import CUSTOM_ACCELERATOR_RULE, Accelerator, CustomAccelerator
 from .pod.merge import merge_template
 from .pod.settings import Memory, Network
+from .pod.shared_memory import has_shm_volume
 from .pod.template import ENV_SCHEMA, POD_TEMPLATE_SCHEMA, RESOURCES_SCHEMA, build_effective_template
 from .pod.validation import find_shorthand_errors, find_template_errors, find_trainer_container
 from .project import PackageIndex
@@ -48,7 +49,6 @@ FIELDS_WITHOUT_SERVER_DEFAULT = (
     "checkpoint.s3",
     "network.rdma",
     "scheduling.releaseAfterSeconds",
-    "memory.shm",
     "memory.transparentHugePages",
 )
 """If the API server filled these in, nobody could tell whether a job has overridden its class."""
@@ -59,7 +59,8 @@ NamespacePatterns = Annotated[
 
 
 class ClassStore(Schema):
-    """The store of each job that names no other. Its Secret and S3 settings are never used for another store."""
+    """The store of each job that names no other. Its Secret and S3 settings also apply to other paths in its
+    bucket, but never to another bucket or endpoint."""
 
     model_config = with_rules(
         cel(
@@ -206,11 +207,13 @@ def _find_pod_error(spec: Json) -> str | None:
 def pin_class(job: Json, job_class: JobClass) -> Json:
     """Return the job with a status that records the class.
 
-    A job that has another store never gets that of the class.
+    A job that names another bucket never gets the store of the class.
     """
     settings = dict(job_class.settings)
     own_path = find_store_path(job)
-    if own_path and own_path.rstrip("/") != job_class.store.get("path", "").rstrip("/"):
+    if own_path and _is_same_bucket(own_path, job_class.store.get("path", "")):
+        settings["checkpoint"] = job_class.store | {"path": own_path}
+    elif own_path:
         settings.pop("checkpoint", None)
     status = copy.deepcopy(job.get("status") or {})
     internal = status.setdefault("internal", {})
@@ -218,6 +221,11 @@ def pin_class(job: Json, job_class: JobClass) -> Json:
     if job_class.name:
         status["className"], internal["classSettings"] = job_class.name, _encode(settings)
     return job | {"status": status}
+
+
+def _is_same_bucket(first: str, second: str) -> bool:
+    """Return whether two paths such as s3://BUCKET/PREFIX have the same scheme, and the same bucket or claim."""
+    return first.split("/")[:3] == second.split("/")[:3]
 
 
 def read_pinned_class(job: Mapping[str, Any]) -> JobClass:
@@ -248,9 +256,10 @@ def _encode(settings: Json) -> str:
 
 
 def _merge_store(store: Json, own: Json) -> Json:
-    """Complete a job's `checkpoint`. Another endpoint is another store, so it gets no Secret and no S3 settings."""
+    """Complete a job's `checkpoint`. Another bucket or endpoint gets no Secret and no S3 settings."""
     endpoint = own.get("s3", {}).get("endpoint", "").rstrip("/")
-    if endpoint and endpoint != store.get("s3", {}).get("endpoint", "").rstrip("/"):
+    has_other_endpoint = endpoint and endpoint != store.get("s3", {}).get("endpoint", "").rstrip("/")
+    if has_other_endpoint or not _is_same_bucket(own.get("path") or store["path"], store["path"]):
         store = {"path": store["path"]}
     return merge_template(store, own)
 
@@ -274,6 +283,9 @@ def apply_class(job: Mapping[str, Any]) -> Json:
     if spec.get("command") and "packageIndex" in settings and not spec.get("packageIndex"):
         spec["packageIndex"] = settings["packageIndex"]
     if _find_pod_error(spec) is None:  # Otherwise the error must name the fields that the user has written.
+        has_own_limit = "shm" in without_nulls(job["spec"].get("memory") or {})
+        if "memory" in settings and has_shm_volume(spec.get("podTemplate") or {}) and not has_own_limit:
+            spec["memory"].pop("shm", None)  # The job's own volume overrides the size in the class.
         has_image = spec.get("image") or find_trainer_container(spec.get("podTemplate") or {}).get("image")
         if spec.get("command") and "image" in settings and not has_image:
             spec["image"] = settings["image"]

@@ -13,6 +13,7 @@ from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, LABEL_WATCHDOG
 from ciuic_api.schedulers import ANNOTATION_PREFIXES, LABEL_DOMAINS
 from ciuic_api.schema import without_nulls
 from ciuic_api.spec.pod.rdma import find_rdma_errors
+from ciuic_api.spec.pod.shared_memory import has_shm_volume
 from ciuic_api.spec.pod.validation import (
     find_shorthand_errors,
     find_template_errors,
@@ -147,6 +148,11 @@ def find_pod_errors(spec: JobSpec) -> list[str]:
         errors.append(
             f"spec.image is {spec.image}, but spec.podTemplate sets the trainer's image to {template_image};"
             " remove one of them"
+        )
+    if spec.memory.shm is not None and has_shm_volume(template):
+        errors.append(
+            f"spec.memory.shm is {spec.memory.shm}, but the podTemplate of the job or its class has its own volume for"
+            " /dev/shm; remove one of them"
         )
     lacks_vendor = spec.accelerator is Accelerator.CUSTOM and spec.custom_accelerator is None  # A CEL rule reports it.
     if not lacks_vendor:

@@ -3,6 +3,7 @@
 It is constant for the lifetime of the pod. Values that can change, such as the slot and attempt, arrive in directives.
 """
 
+import enum
 import ssl
 from typing import Any, Literal
 
@@ -39,6 +40,23 @@ REDACT_ENV_PREFIX = "CIUIC_REDACT_"
 
 ADDRESSING = {None: "auto", True: "path", False: "virtual"}
 """Maps `checkpoint.s3.pathStyle` to botocore's addressing style."""
+
+
+class ShmLimit(enum.StrEnum):
+    """The setting that determines the size of a pod's /dev/shm."""
+
+    FIELD = "Field"
+    VOLUME = "Volume"
+    POD_MEMORY = "PodMemory"
+
+    @property
+    def remedy(self) -> str:
+        """What to do if /dev/shm is too small."""
+        return {
+            ShmLimit.FIELD: "raise or remove memory.shm",
+            ShmLimit.VOLUME: "enlarge the volume that spec.podTemplate has for /dev/shm, or remove it",
+            ShmLimit.POD_MEMORY: "raise limits.memory in spec.resources, which also limits /dev/shm",
+        }[self]
 
 
 class StoreConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -161,6 +179,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     private_shm_directory: str | None = None
     """The path of /dev/shm if it is the operator's volume and no sidecar mounts it. Only then does a restart clean
     it."""
+    shm_limit: ShmLimit | None = None
+    """This is None outside a pod."""
     cache_bytes: int = 0
     """The size limit of the cache volume. With 0, only the disk size limits it."""
     has_cache_disk: bool = False

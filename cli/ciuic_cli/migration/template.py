@@ -102,12 +102,6 @@ def preserve_pod_behavior(pod: Json, container: Json, notes: list[str]) -> None:
     if (seconds := pod.get("terminationGracePeriodSeconds", 0)) >= DEFAULT_GRACE_SECONDS:
         pod["terminationGracePeriodSeconds"] = 2 * seconds
         notes.append(f"terminationGracePeriodSeconds was doubled: ranks get {seconds} s, and the rest is for uploads.")
-    # A volume named shm would be merged with the operator's and inherit its size limit.
-    containers = [*pod["containers"], *pod.get("initContainers", ())]
-    mounts = [mount for item in containers for mount in item.get("volumeMounts", ())]
-    for entry in [*pod.get("volumes", ()), *mounts]:
-        if entry.get("name") == "shm":
-            entry["name"] = "pytorch-shm"
 
 
 def find_accelerator(container: Json, notes: list[str]) -> tuple[Json, int | None]:

@@ -21,6 +21,7 @@ from ciuic_api.spec.job import HookMode, JobSpec
 from ciuic_api.spec.masking import build_archived_spec
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.security import build_restricted_context
+from ciuic_api.spec.pod.shared_memory import SHM_PATH, SHM_VOLUME
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.resume_args import build_resume_args
 from ciuic_api.training.compatibility import build_compatibility_key
@@ -41,10 +42,8 @@ from . import network_and_memory, sizing
 AGENT_COMMAND = (names.AGENT_PYTHON, "-u", "-m", "ciuic_agent")
 COPY_TARGET = "/target"
 INHERITED_RESOURCES = ("cpu", "memory", "ephemeral-storage")
-SHM_VOLUME = "shm"
 POD_VOLUME_SOURCES = ("configMap", "downwardAPI", "emptyDir", "ephemeral", "image", "projected", "secret")
 """A volume with one of these sources, or with none, ends with its pod."""
-SHM_PATH = "/dev/shm"
 DISK_VOLUME = "ciuic-disk"
 """This volume has no size limit and adds nothing to the pod's requests, because the size of a save is known only once
 the script runs. The agent uses only the space that the job leaves free."""

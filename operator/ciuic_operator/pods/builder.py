@@ -33,7 +33,7 @@ from ciuic_operator.model.plan import PodBody
 from ciuic_operator.model.world import Job
 
 from . import network_and_memory, sizing
-from .agent import DISK_VOLUME, SHM_PATH, SHM_VOLUME, Platform, build_agent_config, build_store_config, inject_agent
+from .agent import DISK_VOLUME, Platform, build_agent_config, build_store_config, inject_agent
 from .default_requests import MAX_MEMORY_BYTES_PER_RANK, add_default_requests
 from .security import add_output_volume, add_scratch_volume
 
@@ -106,6 +106,7 @@ def build_common_pod(job: Job) -> PodBody:
 
     # These steps depend on what the template has set.
     trainer = _get_trainer_container(pod)
+    network_and_memory.add_shared_memory(job.spec.memory, pod, trainer)
     # The trainer image has its home directory in /tmp.
     add_scratch_volume(pod["spec"], trainer, redirect_caches=not job.is_trainer_repository)
     if pod["spec"].get("hostNetwork"):  # The node's DNS server cannot resolve the operator's Service.
@@ -130,7 +131,6 @@ def _build_base_pod(job: Job) -> PodBody:
         "env": _build_environment(job),
         "resources": _build_resources(job),
         "volumeMounts": [
-            {"name": SHM_VOLUME, "mountPath": SHM_PATH},
             {"name": "agent-server-token", "mountPath": agent_config.TOKEN_PATH.rsplit("/", 1)[0], "readOnly": True},
         ],
     }
@@ -152,7 +152,6 @@ def _build_base_pod(job: Job) -> PodBody:
             "terminationGracePeriodSeconds": sizing.termination_grace_seconds(job),
             "containers": [container],
             "volumes": [
-                {"name": SHM_VOLUME, "emptyDir": {"medium": "Memory", "sizeLimit": job.spec.memory.shm}},
                 {
                     "name": "agent-server-token",
                     "projected": {

@@ -1,6 +1,6 @@
-"""The NCCL interface, the RDMA devices and the huge-page setting of a rank pod.
+"""The NCCL interface, the RDMA devices, the shared memory and the huge-page setting of a rank pod.
 
-RDMA is part of the manifest: its devices, networks and rights. The other two settings are passed to the agent, which
+RDMA and /dev/shm are part of the manifest. The other two settings are passed to the agent, which
 applies them to the ranks:
 
 - It resolves `network.interface` against the pod's interfaces, which exist only once the pod runs, and sets
@@ -8,7 +8,7 @@ applies them to the ranks:
 - It tests the RDMA ports, and sets NCCL_IB_HCA. See `ciuic_agent.rdma.selection`.
 - It turns off transparent huge pages with prctl, which the ranks inherit and which needs no privilege.
 
-Annotations repeat all three in words, for `kubectl describe pod`. Nothing reads them.
+Annotations repeat the interface, RDMA and huge pages in words, for `kubectl describe pod`. Nothing reads them.
 """
 
 from typing import Any
@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from ciuic_api import names
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.pod.settings import HugePages, Rdma, RdmaMode
+from ciuic_api.spec.pod.settings import HugePages, Memory, Rdma, RdmaMode
+from ciuic_api.spec.pod.shared_memory import SHM_PATH, SHM_VOLUME, defines_shm_volume, find_shm_limit, find_shm_mount
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.interfaces import AUTO
 from ciuic_operator.model.plan import PodBody
@@ -44,6 +45,15 @@ def add_rdma(rdma: Rdma, pod: PodBody, trainer: dict[str, Any]) -> None:
         trainer["securityContext"] = {"capabilities": {"add": ["IPC_LOCK"]}}
 
 
+def add_shared_memory(memory: Memory, pod: PodBody, trainer: dict[str, Any]) -> None:
+    """Replace the container runtime's /dev/shm of 64 MiB. What the pod template has already set stays as it is."""
+    if not defines_shm_volume(pod["spec"]):
+        limit = {"sizeLimit": memory.shm} if memory.shm else {}
+        pod["spec"]["volumes"].insert(0, {"name": SHM_VOLUME, "emptyDir": {"medium": "Memory", **limit}})
+    if find_shm_mount(trainer) is None:
+        trainer["volumeMounts"].insert(0, {"name": SHM_VOLUME, "mountPath": SHM_PATH})
+
+
 def add_agent_settings(config: AgentConfig, spec: JobSpec) -> AgentConfig:
     """Return the agent's configuration with the settings that it applies to the ranks."""
     return replace(
@@ -51,6 +61,7 @@ def add_agent_settings(config: AgentConfig, spec: JobSpec) -> AgentConfig:
         interface=spec.network.interface,
         rdma=spec.network.rdma.is_requested,
         require_rdma=spec.network.rdma.require,
+        shm_limit=find_shm_limit(spec.memory, spec.effective_template),
         disable_transparent_huge_pages=spec.memory.transparent_huge_pages is HugePages.DISABLED,
     )
 

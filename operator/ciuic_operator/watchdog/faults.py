@@ -12,7 +12,9 @@ from ciuic_api import signatures
 from ciuic_api.reasons import Reason
 from ciuic_api.schema import quantity_bytes
 from ciuic_api.signatures import Scope, Signature, find_signature
+from ciuic_api.spec.pod.shared_memory import find_shm_limit
 from ciuic_api.spec.watchdog import ExitAction
+from ciuic_api.wire.agent_config import ShmLimit
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     AGENT_RESTARTED,
@@ -445,7 +447,15 @@ def _build_rank_fault(world: World, rank: RankState, report: Report, pod: Pod, s
             seconds_ago=failure.at_seconds_ago,
         )
     # The agent describes only the first failure in its pod, which explains the others.
-    return _apply_exit_action(fault, fault.with_evidence(failure), action)
+    return _apply_exit_action(fault, _name_shm_limit(world, fault.with_evidence(failure)), action)
+
+
+def _name_shm_limit(world: World, fault: Fault) -> Fault:
+    """Replace the general remedy for a full /dev/shm if the job has given it a limit of its own."""
+    if fault.signature is not signatures.SHARED_MEMORY_FULL:
+        return fault
+    limit = find_shm_limit(world.job.spec.memory, world.job.spec.effective_template)
+    return fault if limit is ShmLimit.POD_MEMORY else replace(fault, remedy=limit.remedy)
 
 
 def _classify_exit(code: int) -> tuple[Reason, str]:

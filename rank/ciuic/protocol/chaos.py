@@ -29,7 +29,7 @@ class Chaos(str, enum.Enum):
     MEMORY = "memory"
     """The rank process allocates memory until it is OOM-killed at the container's limit."""
     DISK = "disk"
-    """The pod's /dev/shm is kept full until the rank process exits."""
+    """The pod's /dev/shm is kept full until the rank process exits. The job must set `memory.shm`."""
     NAN = "nan"
     """The optimizer moments of one parameter are set to NaN, which corrupts its weights in the next step."""
     DELETE_POD = "delete-pod"

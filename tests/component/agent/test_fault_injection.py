@@ -72,6 +72,11 @@ async def test_crash_faults_give_the_expected_exit_code(agent_server: FakeAgentS
     await agent.wait_for_log("ChaosError: fault injected by kubectl deepseek chaos")
 
 
+def test_shared_memory_without_a_limit_is_not_filled(new_agent: NewAgent) -> None:
+    result = inject_fault(new_agent(command=rank_command("sleep"), chaos=True), Chaos.DISK)
+    assert result.returncode == 1 and "set memory.shm" in result.stderr
+
+
 def is_stalled_in(pid: int, function: str) -> bool:
     return function in str(collect.read_stacks(pid))
 

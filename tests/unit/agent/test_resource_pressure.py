@@ -6,12 +6,13 @@ import pytest
 
 from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.health.resource_pressure import Headroom, Volume, compute_headroom, update_warnings
+from ciuic_api.wire.agent_config import ShmLimit
 
 GIB = 2**30
 
 
 def list_warnings(memory: MemoryStats, *volumes: Volume) -> tuple[str, ...]:
-    return tuple(update_warnings({}, compute_headroom(memory, volumes)).values())
+    return tuple(update_warnings({}, compute_headroom(memory, volumes, shm_limit=ShmLimit.FIELD)).values())
 
 
 def volume(path: str, free: float, size: float = 100.0, is_node_disk: bool = False) -> Volume:
@@ -40,7 +41,7 @@ def test_warnings_include_the_value_and_a_remedy() -> None:
         "uses 62 GiB of 64 GiB of memory and will be killed at the limit; raise limits.memory in spec.resources",
         "was stalled waiting for memory for 30% of the last minute; raise limits.memory in spec.resources",
         "has 11 GiB of 100 GiB left on its node's disk, and by default pods are evicted below 10%; free disk space",
-        "has 10.24 MiB of 1 GiB left in /dev/shm; raise memory.shm",
+        "has 10.24 MiB of 1 GiB left in /dev/shm; raise or remove memory.shm",
         "has 4 GiB of 100 GiB left in /out; free space or enlarge the volume",
     )
 

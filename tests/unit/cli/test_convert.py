@@ -113,7 +113,7 @@ def test_pod_settings_with_other_defaults_keep_their_effect() -> None:
     master = replica(pod=settings, volumeMounts=[{"name": "shm", "mountPath": "/dev/shm"}])
     pod = convert_job(manifest(master))[0]["spec"]["podTemplate"]["spec"]
     assert pod["automountServiceAccountToken"] and pod["terminationGracePeriodSeconds"] == 240
-    assert pod["volumes"][0]["name"] == pod["containers"][0]["volumeMounts"][0]["name"] != "shm"
+    assert pod["volumes"][0]["name"] == pod["containers"][0]["volumeMounts"][0]["name"]
 
 
 @pytest.mark.parametrize(

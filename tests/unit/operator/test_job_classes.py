@@ -89,6 +89,27 @@ def test_keys_of_the_class_are_used_only_for_its_store() -> None:
     assert combine(settings, checkpoint={"s3": {"endpoint": "https://s3/"}})["checkpoint"]["secretName"] == "keys"
 
 
+@pytest.mark.parametrize(
+    ("path", "has_keys"),
+    [("s3://shared/a/b", True), ("s3://shared", True), ("s3://shared-2/runs", False), ("pvc://shared/runs", False)],
+)
+def test_keys_of_the_class_follow_the_bucket(path: str, has_keys: bool) -> None:
+    settings = {"checkpoint": STORE | {"path": "s3://shared/runs"}}
+    expected = (STORE if has_keys else {}) | {"path": path}
+    assert combine(settings, checkpoint={"path": path})["checkpoint"] == expected
+    annotated = combine(settings, meta={"annotations": {ANNOTATION_CHECKPOINT_PATH: path}})
+    assert annotated.get("checkpoint", {"path": path}) == expected
+    edited = pin_class(job_body(), read_class("c", settings))
+    edited["spec"]["checkpoint"] = {"path": path}
+    assert apply_class(edited)["spec"]["checkpoint"] == expected
+
+
+def test_own_volume_overrides_the_shared_memory_size_of_the_class() -> None:
+    own = template(volumeMounts=[{"name": "dshm", "mountPath": "/dev/shm"}])
+    assert combine({"memory": {"shm": "8Gi"}}, podTemplate=own)["memory"] == {}
+    assert "remove one of them" in str(parse(job_body(podTemplate=own, memory={"shm": "8Gi"}), "image"))
+
+
 def test_later_annotation_cannot_move_the_store() -> None:
     body = pin_class(job_body(), read_class("c", {"checkpoint": STORE}))
     body["metadata"]["annotations"] = {ANNOTATION_CHECKPOINT_PATH: "s3://own"}

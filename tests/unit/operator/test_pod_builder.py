@@ -238,7 +238,7 @@ def test_user_volume_replaces_the_default_volume() -> None:
         item["name"]: item
         for item in build_rank_pod(job(podTemplate=template, cache={}), 0, 0, PLATFORM)["spec"]["volumes"]
     }
-    assert volumes["cache"] == claim and volumes["shm"]["emptyDir"] == {"medium": "Memory", "sizeLimit": "2Gi"}
+    assert volumes["cache"] == claim and volumes["shm"]["emptyDir"] == {"sizeLimit": "2Gi"}
 
 
 def test_host_network_uses_cluster_dns() -> None:
@@ -485,3 +485,25 @@ def test_annotations_show_the_interface_rdma_and_huge_pages() -> None:
     assert annotations[names.ANNOTATION_INTERFACE] == "ib0 (the agent sets NCCL_SOCKET_IFNAME and GLOO_SOCKET_IFNAME)"
     assert annotations[names.ANNOTATION_RDMA] == "SharedDevice (1 x rdma/hca, required)"
     assert annotations[names.ANNOTATION_HUGE_PAGES].startswith("Disabled")
+
+
+OWN_SHM = {
+    "volumes": [{"name": "dshm", "emptyDir": {"medium": "Memory", "sizeLimit": "3Gi"}}],
+    "containers": [{"name": "trainer", "volumeMounts": [{"name": "dshm", "mountPath": "/dev/shm/"}]}],
+}
+
+
+@pytest.mark.parametrize(
+    ("fields", "size", "remedy"),
+    [
+        ({}, None, "limits.memory"),
+        ({"memory": {"shm": "2Gi"}}, "2Gi", "memory.shm"),
+        ({"podTemplate": {"spec": OWN_SHM}}, "3Gi", "podTemplate"),
+    ],
+)
+def test_shared_memory_has_only_the_limit_that_the_job_sets(fields: dict[str, Any], size: str, remedy: str) -> None:
+    spec = build_rank_pod(job(**fields), 0, 0, PLATFORM)["spec"]
+    (name,) = [mount["name"] for mount in spec["containers"][0]["volumeMounts"] if "/dev/shm" in mount["mountPath"]]
+    (source,) = [volume["emptyDir"] for volume in spec["volumes"] if volume["name"] == name]
+    limit = agent_config.decode(spec["containers"][0]["env"][-1]["value"]).shm_limit
+    assert (source["medium"], source.get("sizeLimit")) == ("Memory", size) and limit and remedy in limit.remedy

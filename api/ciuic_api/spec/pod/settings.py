@@ -109,8 +109,9 @@ class HugePages(enum.StrEnum):
 class Memory(Schema):
     """Memory settings of the rank pods."""
 
-    shm: Quantity = "1Gi"
-    """The size of /dev/shm. Kubernetes counts its usage toward the container's memory limit."""
+    shm: Quantity | None = None
+    """A size limit for /dev/shm. By default it has none of its own. Its contents always count toward the container's
+    memory limit."""
     transparent_huge_pages: HugePages = HugePages.INHERIT
     """`Disabled` turns off transparent huge pages for the training processes. `Inherit` uses the node's setting."""
 
