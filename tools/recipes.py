@@ -1,4 +1,4 @@
-"""Estimates the memory of each recipe on its node, for the table in docs/guides/recipes.md."""
+"""Estimates the memory of each recipe on its nodes, for the table in docs/guides/recipes.md."""
 
 import math
 from dataclasses import asdict, dataclass
@@ -52,9 +52,15 @@ class Recipe:
     def name(self) -> str:
         training = self.read_job()["spec"]["training"]
         model = str(training["model"]["pretrained"]).removeprefix("deepseek-ai/DeepSeek-")
+        if self.nodes > 1:
+            return f"{model}, Full, {self.nodes} nodes"
         if "lora" not in training:
             return f"{model}, Full"
         return f"{model}, {'QLoRA' if training['lora'].get('quantize') else 'LoRA'}"
+
+    @property
+    def nodes(self) -> int:
+        return int(self.read_job()["spec"]["nodes"])
 
     def read_duration(self) -> str:
         """Return the duration that `make bench NAME=recipes` has recorded."""
@@ -71,11 +77,13 @@ class Recipe:
         return ranks * training.get_micro_batch_size() * training.get_micro_steps()
 
     def plan(self) -> tuple[Training, int, MemoryBudget]:
-        """Return the settings as the trainer resolves them, the number of ranks, and the memory of each rank."""
+        """Return the settings as the trainer resolves them, the ranks of all nodes, and the memory of each rank."""
         spec = self.read_job()["spec"]
-        ranks = spec["ranksPerNode"]
+        ranks = self.nodes * spec["ranksPerNode"]
         limit_bytes = quantity_bytes(spec["resources"]["limits"]["memory"])
-        budget = MemoryBudget(host=limit_bytes // ranks, device=self.gpu_gb * 10**9, snapshots=SnapshotSpace())
+        budget = MemoryBudget(
+            host=self.nodes * limit_bytes // ranks, device=self.gpu_gb * 10**9, snapshots=SnapshotSpace()
+        )
         training = Training.model_validate(spec["training"]).resolve(ranks)
         model = training.model.with_stored_config(CONFIGS[str(training.model.pretrained)])
         training = training.model_copy(update={"model": model})
@@ -83,7 +91,8 @@ class Recipe:
 
 
 RECIPES = (
-    Recipe("deepseekjob.yaml", 24, 32, gpus=("RTX 4090",)),
+    Recipe("deepseekjob.yaml", 80, 512),
+    Recipe("recipes/r1-distill-7b-lora.yaml", 24, 32, gpus=("RTX 4090",)),
     Recipe("recipes/r1-distill-7b-qlora.yaml", 12, 16, gpus=("RTX 4070",)),
     Recipe("recipes/r1-distill-14b-qlora.yaml", 24, 32, gpus=("RTX 4090",)),
     Recipe("recipes/r1-distill-32b-qlora.yaml", 32, 32, gpus=("RTX 5090",)),
@@ -110,13 +119,14 @@ def update_table(page: Path, *, is_chinese: bool) -> str:
         needed = budget.estimate(training, ranks)
         layout = budget.place_snapshots(needed)
         assert layout is not None
+        local_ranks = ranks // recipe.nodes
         cells = (
             f"[{recipe.name}]({root}/deploy/examples/{recipe.file})",
             f"{ranks} x {recipe.gpu_gb} GB",
             f"{recipe.node_gib} GiB",
             _format_gib(needed.device),
-            _format_gib(ranks * budget.sum_host_bytes(needed)),
-            f"{layout.buffers} x {_format_gib(ranks * needed.shard)} {places[layout.is_on_disk]}",
+            _format_gib(local_ranks * budget.sum_host_bytes(needed)),
+            f"{layout.buffers} x {_format_gib(local_ranks * needed.shard)} {places[layout.is_on_disk]}",
             recipe.read_duration(),
         )
         rows.append(" | ".join(cells))

@@ -100,7 +100,7 @@ def main() -> None:
             recipe_rows += describe_recipe(recipe, result)
             if training.is_quantized:  # The control's model would not fit these GPUs.
                 continue
-            if training.expert_parallel == 1:
+            if training.expert_parallel == 1 and recipe.nodes == 1:
                 control_rows += compare_with_control(recipe, result, CONTROL_BATCH_SIZE)
             if ranks == 1:
                 control_rows += compare_with_control(recipe, result, 1)
@@ -122,6 +122,7 @@ It assumes the following:
 
 - An operator takes the time of its arithmetic or of its memory traffic, whichever is longer. Transfers over NVLink come
   on top. If the host needs longer, on a core {HOST_SPEEDUP} times as fast as this one, its time counts instead.
+- Between nodes, each GPU has an RDMA adapter of 200 Gbit/s, so that a node's adapters together keep up with NVLink.
 - An epoch has {EPOCH_RECORDS:,} records of {RECIPES[0].record_tokens} tokens on average, or \
 {RECIPES[-1].record_tokens} for V2-Lite. Experts get equally many tokens.
 - A save computes the digests and copies {SNAPSHOT_BYTES_PER_SECOND / 1e9:.0f} GB/s for each GPU, as often as the \

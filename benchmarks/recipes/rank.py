@@ -71,7 +71,7 @@ def run_trainer(recipe: Recipe, directory: Path) -> TrainerResult:
     fields |= {"model": {"pretrained": str(model)}, "data": {"path": str(data), "heldOutEvery": 0}, "epochs": 9}
     fields["accumulation"] = {"steps": planned.get_micro_steps()}  # The default would shrink for so few records.
     fields["export"] = {"path": str(directory / "export")}
-    sizes: Any = dict.fromkeys(("world_size", "local_world_size"), ranks)
+    sizes: Any = {"world_size": ranks, "local_world_size": ranks // recipe.nodes}
     env = replace(single_rank_env(directory), accelerator="nvidia", dataset_dir=directory / "tokens", **sizes)
     job = Trainer(env, Training.model_validate(fields), stop_requested=bool)
     job.restore()

@@ -13,7 +13,7 @@ spec:
   network:
     interface: ib0 # 1
     rdma: {mode: HostNetwork, resourceName: rdma/hca_shared_devices_a} # 5
-  memory: {transparentHugePages: Disabled, shm: 8Gi} # 4
+  memory: {transparentHugePages: Disabled} # 4
   cache: {medium: HostPath, path: /mnt/nvme0/deepseek} # 4
   training:
     model: {pretrained: deepseek-ai/DeepSeek-R1-Distill-Qwen-7B}

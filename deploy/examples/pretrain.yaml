@@ -58,7 +58,6 @@ spec:
       require: true # never train over TCP
 
   memory:
-    shm: 64Gi # NCCL's and the data loader's shared memory
     transparentHugePages: Disabled # overrides the node's setting for the training processes
 
   cache: # mounted at /cache; a HostPath cache outlives the pod

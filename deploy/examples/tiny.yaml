@@ -32,8 +32,6 @@ spec:
       endpoint: http://10.88.0.1:7070
       region: us-east-1
       pathStyle: true
-  memory:
-    shm: 256Mi
   env:
     - name: OMP_NUM_THREADS
       value: "1"

@@ -76,22 +76,25 @@ def build_pod(document: dict[str, Any]) -> dict[str, Any]:
 def test_recipe_fits_the_node_that_it_states(recipe: Recipe) -> None:
     text = (EXAMPLES / recipe.file).read_text()
     (training, ranks, budget) = recipe.plan()
-    assert re.search(f"{ranks} GPUs? of {recipe.gpu_gb} GB and {recipe.node_gib} GiB", text)
+    local_ranks = ranks // recipe.nodes
+    assert re.search(f"{local_ranks} GPUs? of {recipe.gpu_gb} GB and {recipe.node_gib} GiB", text)
     assert parse_submission(text, recipe.file).warnings == ()
     assert recipe.read_job()["metadata"]["labels"].keys() == {names.LABEL_WATCHDOG, names.ANNOTATION_CHECKPOINT_PATH}
     needed = budget.estimate(training, ranks)
     assert find_memory_warning(training, ranks, budget) is None
     resources = build_pod(recipe.read_job())["spec"]["containers"][0]["resources"]
     requests = resources["limits"] | resources["requests"]
-    assert ranks * budget.sum_host_bytes(needed) <= quantity_bytes(requests["memory"]) <= 0.9 * recipe.node_gib * GIB
-    assert int(requests["nvidia.com/gpu"]) == ranks and int(requests["cpu"]) < 4 * ranks
+    assert (
+        local_ranks * budget.sum_host_bytes(needed) <= quantity_bytes(requests["memory"]) <= 0.9 * recipe.node_gib * GIB
+    )
+    assert int(requests["nvidia.com/gpu"]) == local_ranks and int(requests["cpu"]) < 4 * local_ranks
 
 
 @pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md"])
-def test_readme_is_short_and_its_job_is_valid(page: str) -> None:
+def test_readme_is_short_and_its_job_is_the_first_recipe(page: str) -> None:
     text = (ROOT / page).read_text()
     (job,) = re.findall(r"^apiVersion:.*?(?=^```)", text, re.MULTILINE | re.DOTALL)
-    assert parse_submission(job, page).warnings == () and len(text.splitlines()) <= 150
+    assert yaml.safe_load(job) == RECIPES[0].read_job() and len(text.splitlines()) <= 150
 
 
 def test_recipes_are_estimated_with_the_published_parameter_counts() -> None:

@@ -86,8 +86,6 @@ spec:
   image: registry.example.com/ml/ray:1.0
   launchMode: Ray
   command: [python, /scripts/driver.py]
-  memory:
-    shm: 4Gi
   checkpoint:
     path: s3://my-bucket/checkpoints
     secretName: s3-credentials

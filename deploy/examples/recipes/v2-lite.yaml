@@ -1,5 +1,5 @@
 # Fine-tunes all weights of DeepSeek-V2-Lite-Chat on one node with 8 GPUs of 80 GB and 512 GiB of memory.
-# Set your bucket and its Secret, and run `kubectl apply -f` on this file. See docs/guides/recipes.md.
+# Set your bucket. Its keys come from the class in ../job-class.yaml. See docs/guides/recipes.md.
 apiVersion: ciuic.io/v1alpha1
 kind: DeepSeekJob
 metadata:
@@ -19,9 +19,6 @@ spec:
       subset: en # or zh
       columns: {prompt: Question, response: Response}
     expertParallel: 8 # each GPU computes 8 of the 64 experts
-  checkpoint:
-    secretName: my-bucket-credentials # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
-  memory: {shm: 8Gi}
   cache: {} # local disk for the model and the data
   resources:
     limits: {memory: 448Gi} # snapshots use what training leaves, or else the disk

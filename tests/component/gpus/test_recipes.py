@@ -56,6 +56,8 @@ async def test_recipe_trains_resumes_exactly_and_exports(
     model_id = fields["model"]["pretrained"]
     dataset_id = fields["data"]["path"]
     fields |= {"sequenceLength": 64, "expertParallel": min(ranks, fields.get("expertParallel", 1))}
+    if "zero_hpz_partition_size" in (zero := fields.get("deepspeed", {}).get("zero_optimization", {})):
+        zero["zero_hpz_partition_size"] = ranks
     if "steps" in fields:
         fields["steps"] = 3
     else:
