@@ -297,8 +297,8 @@ class Reason(enum.StrEnum):
         "PodsReleased",
         Severity.WARNING,
         Text(
-            "The job got only some of its pods within scheduling.releaseAfterSeconds.",
-            "任务未能在 scheduling.releaseAfterSeconds 之内获得全部 Pod。",
+            "The job could not start within scheduling.releaseAfterSeconds.",
+            "任务未能在 scheduling.releaseAfterSeconds 之内启动。",
         ),
         effect=Text("The job has deleted its pods and will retry.", "任务已释放现有 Pod，稍后重试。"),
         remedy=Text("Free or add nodes, or request fewer resources.", "请释放或增加节点，或减少资源请求。"),

@@ -63,7 +63,7 @@ class PodsWithVolumes(Pods):
             "COMPATIBILITY_NODE": pod["metadata"]["labels"][LABEL_SLOT],
         }
         self.agents[name] = AgentProcess(
-            read_agent_config(pod), volume.parent, self._environment | own, program=AGENT_WITH_VOLUME
+            read_agent_config(pod), volume.parent, self.environment | own, program=AGENT_WITH_VOLUME
         )
         self.agents[name].start()
 

@@ -363,7 +363,7 @@ class Cluster:
             namespace="team",
             name=self.name,
             uid=builders.UID,
-            generation=1,
+            generation=self.revision.generation,
             created_at=EPOCH,
             spec=spec,
             status=self.status,

@@ -120,7 +120,8 @@ class InvariantChecker:
         is_expected = (wait.kind is WaitKind.RESUMPTION and cluster.suspended) or (
             wait.kind is WaitKind.QUEUE and cluster.is_queued
         )
-        if is_expected and cluster.has_wait_alert:
+        is_retrying = status.release is not None and status.release.blocker is not None
+        if is_expected and cluster.has_wait_alert and not is_retrying:
             raise Violation(f"a job that waits for {wait.kind} has an alert: {cluster.alerts}")
         if is_expected or cluster.has_wait_alert:
             self.explained_at = now
@@ -213,8 +214,7 @@ class InvariantChecker:
             raise Violation(f"the size {size} is out of range: {plan.message}")
         if size != cluster.size and (after.ranks_started or 0 < before.attempt == after.attempt):
             raise Violation(f"attempt {after.attempt} changes its size to {size}")
-        wait = before.capacity_wait
-        is_release = after.capacity_wait is not None and after.capacity_wait.releases > (wait.releases if wait else 0)
+        is_release = after.release is not None and after.release.count > (before.release.count if before.release else 0)
         if not is_release and size == cluster.size:
             return
         actors = [

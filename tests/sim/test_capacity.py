@@ -12,7 +12,7 @@ from ciuic_api.status.waits import StopCause
 from ciuic_operator.model.status import is_blocked
 from ciuic_operator.model.world import World
 from ciuic_operator.planner import stop
-from ciuic_operator.planner.lifecycle import capacity
+from ciuic_operator.planner.lifecycle import capacity, release
 from tests.sim.actions import ELASTIC, NEVER, advance_clock, fail_node, wait_for_training, wait_until
 from tests.sim.clock import Clock
 from tests.sim.cluster import Cluster, make_spec
@@ -232,7 +232,7 @@ def shrink_once() -> None:
     ("owner", "name", "broken", "scenario"),
     [
         (capacity, "assess_checkpoint", assume_saved, test_job_keeps_its_pods_and_alerts_while_the_upload_fails),
-        (capacity, "_may_be_pulling", lambda world, pod: False, test_pods_are_kept_while_they_pull_their_image),
+        (release, "_may_be_pulling", lambda world, pod: False, test_pods_are_kept_while_they_pull_their_image),
         (capacity, "assess_checkpoint", assume_saved_for_growth, shrink_once),
         (capacity, "next_attempt", lambda world, status: status, shrink_once),
         (SimulatedPod, "resize", lambda pod, nodes: None, shrink_once),

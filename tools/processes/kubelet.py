@@ -37,7 +37,7 @@ class Pods:
     def __init__(self, job: Job, directory: Path, environment: dict[str, str], script: Path | None) -> None:
         self._job = job
         self._directory = directory
-        self._environment = environment
+        self.environment = environment
         self._script = script
         self._refreshed_at = time.monotonic()
         self.has_capacity = True
@@ -95,7 +95,7 @@ class Pods:
         if self.store_volume is not None and config.store is not None:
             store = msgspec.structs.replace(config.store, directory=str(self.store_volume))
             config = msgspec.structs.replace(config, store=store)
-        environment = self._environment | {"CIUIC_TOKEN_PATH": str(self._directory / f"{name}.token")}
+        environment = self.environment | {"CIUIC_TOKEN_PATH": str(self._directory / f"{name}.token")}
         if any(variable["name"] == STORE_KEYS_ENV for variable in pod["spec"]["containers"][0]["env"]):
             environment[STORE_KEYS_ENV] = str(self._mount_store_keys(name))
         if self.has_own_addresses:
@@ -118,8 +118,8 @@ class Pods:
         volume = self._directory / f"{name}.keys"
         shutil.rmtree(volume, ignore_errors=True)
         (volume / "..1").mkdir(parents=True)
-        for key in self._environment.keys() & STORE_KEYS:
-            (volume / "..1" / key).write_text(self._environment[key])
+        for key in self.environment.keys() & STORE_KEYS:
+            (volume / "..1" / key).write_text(self.environment[key])
         (volume / DATA_SYMLINK).symlink_to("..1")
         return volume
 

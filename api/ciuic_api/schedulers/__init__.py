@@ -68,11 +68,6 @@ def find_scheduling_errors(request: Request) -> Iterator[str]:
     if request.queue is not None and all(scheduler.get_queue(request) != request.queue for scheduler in selected):
         advice = "; ".join(scheduler.queue_advice for scheduler in SCHEDULERS.values() if scheduler.queue_advice)
         yield f"spec.scheduling.queue is {request.queue}, but no scheduler of the job uses it; {advice}"
-    if selected and request.release_after_seconds is not None:
-        yield (
-            f"spec.scheduling.releaseAfterSeconds is {request.release_after_seconds}, but it has no effect with the"
-            f" {selected[0].name} scheduler; remove it"
-        )
     if selected and request.pod_spec.get("nodeName"):
         yield "spec.podTemplate sets nodeName, which bypasses the scheduler; use nodeSelector instead"
     for scheduler in selected:

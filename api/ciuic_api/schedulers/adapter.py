@@ -60,8 +60,6 @@ class Request:
     gang_scheduler: str | None
     queue: str | None
     topology: Topology | None
-    release_after_seconds: int | None
-    """The value of `spec.scheduling.releaseAfterSeconds`, or None if it is the default or turned off."""
     pod_template: Mapping[str, Any]
     """The job's pod template, or an empty mapping if it is invalid."""
     nodes: int

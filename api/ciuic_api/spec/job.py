@@ -32,7 +32,7 @@ from .checkpoint import Checkpoint
 from .datasets import DatasetEntries
 from .elastic import ELASTIC_RULES, Elastic
 from .project import Code, PackageIndex
-from .scheduling import DEFAULT_RELEASE_AFTER_SECONDS, Scheduling
+from .scheduling import Scheduling
 from .watchdog import Watchdog
 
 MAX_ARGUMENTS = 4096
@@ -338,14 +338,12 @@ class JobSpec(Schema):
         The pod template must be valid.
         """
         scheduling = self.scheduling
-        has_custom_release = scheduling.release_after_seconds not in (0, DEFAULT_RELEASE_AFTER_SECONDS)
         return Request(
             labels=labels,
             annotations=annotations,
             gang_scheduler=scheduling.gang_scheduler,
             queue=scheduling.queue,
             topology=scheduling.topology,
-            release_after_seconds=scheduling.release_after_seconds if has_custom_release else None,
             pod_template=self.pod_template or {},
             nodes=self.nodes,
             max_nodes=self.nodes,

@@ -29,5 +29,7 @@ class Scheduling(Schema):
     """The job's queue in Volcano. Defaults to `default`."""
     topology: Topology | None = None
     release_after_seconds: Annotated[int, bounded(0, 10**7)] = DEFAULT_RELEASE_AFTER_SECONDS
-    """Without Kueue or a gang scheduler, a job that has only some of its pods and gains none for this long deletes them
-    and retries later, so that jobs cannot block each other. 0 keeps the pods."""
+    """How long a job that cannot start may hold its pods. It then deletes them, returns its quota and tries again
+    later. This applies to scheduled pods that wait for a person, for example to correct a key or an image. Without
+    Kueue or a gang scheduler, it also applies to a job that has only some of its pods and gains none. 0 keeps the
+    pods."""

@@ -422,10 +422,21 @@ class CapacityWait(Schema):
     """The most pods that the job has had since it last requested them."""
     refused: bool = False
     """Whether the API server refuses to create the missing pods, usually because of a ResourceQuota."""
-    releases: int = 0
-    """How often the job has released its pods during this wait."""
+
+
+class Release(Schema):
+    """The pods that a job has given up because it could not start. Absent once its ranks have started."""
+
+    count: int
+    """How often the job has released its pods."""
+    generation: int
+    """The job's generation at the last release. An edit ends the backoff."""
+    restart_request: Annotated[str | None, Truncated(MAX_REQUEST_CHARACTERS)] = None
+    """The job's restart request at the last release. A new one ends the backoff."""
     retry_time: str | None = None
-    """When the job may request its pods again, in RFC 3339 format. Absent unless it has released them."""
+    """When the job may request its pods again, in RFC 3339 format. Absent while it tries."""
+    blocker: Problem | None = None
+    """The problem that has kept the scheduled pods from starting. Absent if the job has lacked capacity."""
 
 
 class KnownScript(Schema):
@@ -482,6 +493,7 @@ class InternalState(Schema):
     has_trained: bool = False
     """Whether this job has ever completed a step or a save."""
     capacity_wait: CapacityWait | None = None
+    release: Release | None = None
     repairs: Annotated[tuple[Repair, ...], Truncated(MAX_REPAIRS)] = ()
     """The containers and pods that were replaced since the job last made progress."""
     preflight: PreflightStatus | None = None

@@ -16,19 +16,37 @@ groups:
 
       - alert: DeepSeekJobCrashLooping
         expr: |-
-          (
-            sum by (namespace, name) (increase(deepseekjob_job_restarts_total{class!="disruption"}[30m])) >= 3
-            and on (namespace, name) deepseekjob_job_state{state!~"Complete|Suspended"}
-          )
-          or max by (namespace, name) (deepseekjob_job_state{state="Failed", reason=~"CrashLoop|RestartLimitExceeded"})
+          sum by (namespace, name) (increase(deepseekjob_job_restarts_total{class!="disruption"}[30m])) >= 3
+          and on (namespace, name) deepseekjob_job_state{state!~"Complete|Failed|Suspended"}
         for: 1m
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: A job keeps failing.
           description: >-
             Job {{ $labels.namespace }}/{{ $labels.name }} has failed repeatedly.
             Run: kubectl deepseek status {{ $labels.name }} --history -n {{ $labels.namespace }}
+
+      - alert: DeepSeekJobFailed
+        expr: max by (namespace, name, reason) (deepseekjob_job_state{state="Failed"}) == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: A job has failed.
+          description: >-
+            Job {{ $labels.namespace }}/{{ $labels.name }} has failed with the reason {{ $labels.reason }}, and is not restarted.
+            Run: kubectl deepseek status {{ $labels.name }} -n {{ $labels.namespace }}
+
+      - alert: DeepSeekJobBlocked
+        expr: max by (namespace, name) (deepseekjob_job_blocked) == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A job cannot start.
+          description: >-
+            Job {{ $labels.namespace }}/{{ $labels.name }} cannot start until someone corrects a problem.
+            Run: kubectl deepseek status {{ $labels.name }} -n {{ $labels.namespace }}
 
       - alert: DeepSeekJobCheckpointsBehind
         expr: max by (namespace, name) (deepseekjob_job_warning{reason="CheckpointStale"}) == 1

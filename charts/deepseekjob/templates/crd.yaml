@@ -2134,7 +2134,8 @@ spec:
                 properties:
                   shm:
                     type: string
-                    description: The size of /dev/shm. Kubernetes counts its usage toward the container's memory limit.
+                    description: A size limit for /dev/shm. By default it has none of its own. Its contents always count toward
+                      the container's memory limit.
                     pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
                     x-kubernetes-validations:
@@ -2226,8 +2227,10 @@ spec:
                         - Preferred
                   releaseAfterSeconds:
                     type: integer
-                    description: Without Kueue or a gang scheduler, a job that has only some of its pods and gains none for
-                      this long deletes them and retries later, so that jobs cannot block each other. 0 keeps the pods.
+                    description: How long a job that cannot start may hold its pods. It then deletes them, returns its quota
+                      and tries again later. This applies to scheduled pods that wait for a person, for example to correct
+                      a key or an image. Without Kueue or a gang scheduler, it also applies to a job that has only some of
+                      its pods and gains none. 0 keeps the pods.
                     minimum: 0
                     maximum: 10000000
               runPolicy:
@@ -3647,8 +3650,8 @@ spec:
                     maxLength: 253
               checkpoint:
                 type: object
-                description: The store of each job that names no other. Its Secret and S3 settings are never used for another
-                  store.
+                description: The store of each job that names no other. Its Secret and S3 settings also apply to other paths
+                  in its bucket, but never to another bucket or endpoint.
                 required:
                 - path
                 x-kubernetes-validations:
@@ -3871,7 +3874,8 @@ spec:
                 properties:
                   shm:
                     type: string
-                    description: The size of /dev/shm. Kubernetes counts its usage toward the container's memory limit.
+                    description: A size limit for /dev/shm. By default it has none of its own. Its contents always count toward
+                      the container's memory limit.
                     pattern: ^[0-9]+([.][0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
                     maxLength: 32
                     x-kubernetes-validations:
@@ -3923,8 +3927,10 @@ spec:
                         - Preferred
                   releaseAfterSeconds:
                     type: integer
-                    description: Without Kueue or a gang scheduler, a job that has only some of its pods and gains none for
-                      this long deletes them and retries later, so that jobs cannot block each other. 0 keeps the pods.
+                    description: How long a job that cannot start may hold its pods. It then deletes them, returns its quota
+                      and tries again later. This applies to scheduled pods that wait for a person, for example to correct
+                      a key or an image. Without Kueue or a gang scheduler, it also applies to a job that has only some of
+                      its pods and gains none. 0 keeps the pods.
                     minimum: 0
                     maximum: 10000000
               runPolicy:

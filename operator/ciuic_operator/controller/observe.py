@@ -66,7 +66,7 @@ class _OwnerLookup:
 
 @dataclass(frozen=True)
 class _WarningLookup:
-    """The latest warning of a pod that fails to start.
+    """The latest event of a pod that fails to start.
 
     Its age is measured here, because a node's clock may be wrong.
     """
@@ -128,6 +128,7 @@ class Observer:
     creation_errors: CreationErrors
     cluster: str
     receivers: tuple[Receiver, ...]
+    queue_namespaces: tuple[str, ...] = ()
     server_identity: str
     secret: bytes
     now: Callable[[], datetime]
@@ -162,6 +163,7 @@ class Observer:
             agents={pod.uid: agents[pod.uid] for pod in resources.world.pods if pod.uid in agents},
             cluster=self.cluster,
             receivers=frozenset(receiver.name for receiver in self.receivers if receiver.allows(job.namespace)),
+            requires_queue=job.namespace in self.queue_namespaces,
             pod_rejection=self.creation_errors.get_rejection(uid),
             server_identity=self.server_identity,
             secret=self.secret,
@@ -175,8 +177,8 @@ class Observer:
             move_delays=self.move_permits.request(world, self.clock()),
             owner_alive=await self._check_run_owner(world),
             foreign_pods=await self._find_foreign_pods(job, world.now),
-            startup_warnings=await self._fetch_startup_warnings(world),
         )
+        world = await self._add_startup_event(world)
         if holder := self._run_grants.request(world):
             world = replace(world, run_holder=holder)
         return Observation(world=world, parsed=resources.parsed)
@@ -273,30 +275,31 @@ class Observer:
                 self._listed_uids = self._started_lists, frozenset(key.uid for key in keys)
         return self._listed_uids[1]
 
-    async def _fetch_startup_warnings(self, world: World) -> dict[str, str]:
-        """Return the latest warning event of the first pod that fails to start, by pod UID.
-
-        Others usually share its cause.
-        """
+    async def _add_startup_event(self, world: World) -> World:
+        """Add what the latest event of the first pod that fails to start says. Others usually share its cause."""
         job = world.job
         stuck = [pod for pod in world.current_pods.values() if _is_stuck_starting(pod, world.now)]
         if not stuck:
             self._warning_cache.pop(job.uid, None)
-            return {}
+            return world
         pod = min(stuck, key=lambda pod: pod.slot)
         now = self.clock()
         lookup = self._warning_cache.get(job.uid) or _WarningLookup(pod.uid, None, now, -math.inf)
         if now - lookup.checked_at >= EVENT_POLL_SECONDS:
             try:
-                event = _find_newest_warning(await self.pod_events(job.namespace, pod.uid))
+                event = _find_newest_event(await self.pod_events(job.namespace, pod.uid))
                 if (pod.uid, event) != (lookup.pod_uid, lookup.event):
                     lookup = _WarningLookup(pod.uid, event, now, now)
             except KubeError as error:  # This affects only the status message, so keep the old warning and retry later.
                 log.debug(f"{job.namespace}/{job.name}: cannot list the events of pod {pod.name}: {error}")
             self._warning_cache[job.uid] = replace(lookup, checked_at=self.clock())
-        if lookup.event is None or now - lookup.first_seen_at >= WARNING_TTL_SECONDS:
-            return {}
-        return {lookup.pod_uid: f"{lookup.event.reason}: {lookup.event.message}"[:MAX_MESSAGE_CHARACTERS]}
+        event = lookup.event
+        if event is not None and event.type != "Warning":
+            return replace(world, is_pulling_again=event.reason == "Pulling" and lookup.pod_uid == pod.uid)
+        if event is None or now - lookup.first_seen_at >= WARNING_TTL_SECONDS:
+            return world
+        message = f"{event.reason}: {event.message}"[:MAX_MESSAGE_CHARACTERS]
+        return replace(world, startup_warnings={lookup.pod_uid: message})
 
     async def _find_foreign_pods(self, job: Job, now: datetime) -> tuple[str, ...]:
         """Return the names of pods with another owner that carry this job's name label or use a pod name that it
@@ -325,8 +328,8 @@ class Observer:
         return all(record.node.unreachable for record in self.nodes.by_index("name", pod.node))
 
 
-def _find_newest_warning(events: Iterable[PodEvent]) -> PodEvent | None:
-    """Return a scheduled pod's latest warning, unless its startup has progressed since."""
+def _find_newest_event(events: Iterable[PodEvent]) -> PodEvent | None:
+    """Return a scheduled pod's latest event that is a warning or shows progress."""
     dated = [
         (event.last_timestamp, event.type == "Warning", event)
         for event in events
@@ -336,11 +339,11 @@ def _find_newest_warning(events: Iterable[PodEvent]) -> PodEvent | None:
     ]
     if not dated:
         return None
-    _, is_warning, newest = max(dated, key=lambda entry: entry[:2])
-    return newest if is_warning else None
+    return max(dated, key=lambda entry: entry[:2])[2]
 
 
 def _is_stuck_starting(pod: Pod, now: datetime) -> bool:
-    """Return whether a scheduled pod is slow to start and its status gives no reason."""
-    is_waiting = pod.phase == "Pending" and pod.node is not None and pod.waiting_reason in STARTING_REASONS
+    """Return whether a scheduled pod is slow to start and its status does not show what the kubelet is doing."""
+    is_unclear = pod.waiting_reason in (*STARTING_REASONS, "ErrImagePull", "ImagePullBackOff")
+    is_waiting = pod.phase == "Pending" and pod.node is not None and is_unclear
     return is_waiting and pod.created_at is not None and (now - pod.created_at).total_seconds() > EVENT_POLL_SECONDS

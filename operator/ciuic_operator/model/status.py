@@ -183,11 +183,18 @@ def update_last_failure(status: JobStatus, **fields: Any) -> JobStatus:
 
 def is_blocked(status: JobStatus) -> bool:
     """Return whether the job is blocked and needs intervention, as opposed to restarting for the same reason."""
-    return (
-        status.state not in (*TERMINAL, State.RUNNING)
-        and Reason.parse(status.reason).entry.blocks
-        and not status.announces_restart
-    )
+    return find_blocking_reason(status) is not None
+
+
+def find_blocking_reason(status: JobStatus) -> str | None:
+    """Return why the job needs intervention. After a release, that stays true while the job tries again."""
+    if status.state in (*TERMINAL, State.RUNNING):
+        return None
+    if Reason.parse(status.reason).entry.blocks and not status.announces_restart:
+        return status.reason
+    if status.release is not None and status.release.blocker is not None:
+        return status.release.blocker.reason
+    return None
 
 
 def list_failures_since_start(status: JobStatus) -> list[Failure]:

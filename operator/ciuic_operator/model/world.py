@@ -463,6 +463,8 @@ class World:
     """The UID of the kube-system namespace identifies this cluster."""
     receivers: frozenset[str] = frozenset()
     """The job's namespace may use the alert receivers with these names."""
+    requires_queue: bool = False
+    """Whether the job's namespace may run jobs only through Kueue."""
     owner_alive: bool | None = None
     """True if the other job that owns the checkpoint run still exists in this cluster. None if this was not checked."""
     run_holder: str | None = None
@@ -481,6 +483,8 @@ class World:
     success."""
     startup_warnings: Mapping[str, str] = field(default_factory=dict)
     """This maps the UID of a pod that fails to start to its latest kubelet warning event."""
+    is_pulling_again: bool = False
+    """Whether the kubelet is pulling an image. After a failed pull, the pod's status shows that error meanwhile."""
     server_identity: str = ""
     """New pods are configured with this operator URL."""
     secret: bytes = field(default=b"", repr=False)

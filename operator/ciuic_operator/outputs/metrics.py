@@ -19,7 +19,7 @@ from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.verdicts import Verdict
 from ciuic_api.wire.messages import Throttle
 from ciuic_operator.model.finished_job import FinishedJob
-from ciuic_operator.model.status import parse_time
+from ciuic_operator.model.status import find_blocking_reason, parse_time
 from ciuic_operator.model.world import Agent, Job, get_current_step
 
 log = logging.getLogger(__name__)
@@ -170,6 +170,11 @@ class _JobSeries(Collector):
         warnings = GaugeMetricFamily(
             "deepseekjob_job_warning", "Set to 1 for each active warning of a job.", labels=(*JOB_LABELS, "reason")
         )
+        blocked = GaugeMetricFamily(
+            "deepseekjob_job_blocked",
+            "Set to 1 for each job that cannot start until someone acts, also while it has released its pods.",
+            labels=(*JOB_LABELS, "reason"),
+        )
         recovery = GaugeMetricFamily(
             "deepseekjob_job_recovery_seconds",
             "Duration in seconds of each completed stage of the job's latest recovery.",
@@ -185,13 +190,15 @@ class _JobSeries(Collector):
             if status.state not in (*TERMINAL, State.SUSPENDED):
                 for warning in status.warnings:
                     warnings.add_metric([job.namespace, job.name, warning.reason], 1)
+            if (reason := find_blocking_reason(status)) is not None:
+                blocked.add_metric([job.namespace, job.name, reason], 1)
             if status.last_failure is not None:
                 for stage in STAGES:
                     if (milliseconds := getattr(status.last_failure.stages, stage, None)) is not None:
                         recovery.add_metric([job.namespace, job.name, stage], milliseconds / 1000)
             for kind in RESTART_CLASSES:
                 restarts.add_metric([job.namespace, job.name, kind], getattr(status.restarts, kind))
-        return warnings, recovery, restarts
+        return warnings, blocked, recovery, restarts
 
 
 class UnmanagedSeries(Collector):

@@ -48,7 +48,18 @@ from ciuic_operator.planner.lifecycle.directives import add_requests, build_dire
 
 from . import stop, waits
 from .checkpoints import resume
-from .lifecycle import admission, backoff, capacity, completion, last_upload, running, startup, suspension, validation
+from .lifecycle import (
+    admission,
+    backoff,
+    capacity,
+    completion,
+    last_upload,
+    release,
+    running,
+    startup,
+    suspension,
+    validation,
+)
 from .placement import pods, quota, spares
 from .recovery import divergence, drain, failure_policy, fault_rules, hang, manual_restart, repairs
 from .reporting import checkpoint_risks, conditions, progress, recovery_times, transport, warnings
@@ -87,7 +98,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         validation.reject_invalid_spec,
         completion.enforce_deadlines,
         # A job that has released its pods or has just shrunk must not replace the missing ones.
-        capacity.wait_for_retry,
+        release.wait_for_retry,
         capacity.reassign_surplus_pods,
         # Clean up after the last attempt first: this can exclude a node or fail the job.
         pods.delete_duplicate_pods,
@@ -219,13 +230,15 @@ def _apply_first_rule(world: World, phase: JobPhase) -> Plan:
 def _update_records(world: World, result: Plan) -> Plan:
     """Start the timers of what the job now waits for, and remove the records of what has ended.
 
-    No rule has to clean up after another one. Only the first step can replace the rule's decision, if a wait is
-    overdue.
+    No rule has to clean up after another one. Only the first two steps can replace the rule's decision, if a wait has
+    lasted too long.
     """
+    result = release.release_blocked_job(world, result)
     result = waits.supervise_wait(world, result)
     result = stop.remove_ended_stop(world, result)
     result = repairs.remove_ended_repairs(world, result)
     result = progress.clear_stale_metrics(result)
+    result = release.track_release(world, result)
     return capacity.track_capacity_wait(world, result)
 
 

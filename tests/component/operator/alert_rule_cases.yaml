@@ -40,7 +40,7 @@ tests:
           - {labels: '{alertname="DeepSeekJobCheckpointsBehind", name="no-store"}', value: 1}
           - {labels: '{alertname="DeepSeekJobNotUsingRdma", name="tcp"}', value: 1}
 
-  - name: a crash loop is three recent failures or a job that failed with CrashLoop
+  - name: a crash loop is three recent failures, and every failed job is a warning
     interval: 1m
     input_series:
       - series: deepseekjob_job_restarts_total{namespace="team", name="looping", class="software", pod="a"}
@@ -62,13 +62,27 @@ tests:
       - {series: 'deepseekjob_job_state{namespace="team", name="old", state="Running"}', values: 1x60}
       - {series: 'deepseekjob_job_state{namespace="team", name="done", state="Complete"}', values: 1x60}
       - {series: 'deepseekjob_job_state{namespace="team", name="dead", state="Failed", reason="CrashLoop"}', values: 1x60}
+      - {series: 'deepseekjob_job_state{namespace="team", name="nan", state="Failed", reason="Diverged"}', values: 1x60}
     promql_expr_test:
       - expr: count by (name) (ALERTS{alertname="DeepSeekJobCrashLooping", alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: '{name="looping"}', value: 1}, {labels: '{name="dead"}', value: 1}]
-      - expr: count by (name) (ALERTS{alertname="DeepSeekJobCrashLooping", alertstate="firing"})
+        exp_samples: [{labels: '{name="looping"}', value: 1}]
+      - expr: count by (alertname, name, severity) (ALERTS{alertstate="firing", namespace="team"})
         eval_time: 50m
-        exp_samples: [{labels: '{name="dead"}', value: 1}]
+        exp_samples:
+          - {labels: '{alertname="DeepSeekJobFailed", name="dead", severity="warning"}', value: 1}
+          - {labels: '{alertname="DeepSeekJobFailed", name="nan", severity="warning"}', value: 1}
+
+  - name: a blocked job warns after ten minutes, even if its reason changes
+    interval: 1m
+    input_series:
+      - {series: 'deepseekjob_job_blocked{namespace="team", name="typo", reason="ImageUnavailable"}', values: 1x4 stale}
+      - {series: 'deepseekjob_job_blocked{namespace="team", name="typo", reason="StoreRefused"}', values: _x5 1x20}
+      - {series: 'deepseekjob_job_blocked{namespace="team", name="scaling", reason="Unschedulable"}', values: 1x6 stale}
+    promql_expr_test:
+      - expr: count by (name, severity) (ALERTS{alertname="DeepSeekJobBlocked", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{name="typo", severity="warning"}', value: 1}]
 
   - name: a low ETTR matters only while the job is active
     interval: 1m

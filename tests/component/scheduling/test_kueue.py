@@ -276,3 +276,21 @@ async def test_preempted_training_is_bit_identical(team: Team, tmp_path: Path) -
     tensors = team.read_final_tensors(low)
     assert len(tensors) == 2 and tensors == team.read_final_tensors(reference)
     print(f"Preempted after step {stopped_at} of {STEPS}.")
+
+
+async def test_job_with_a_wrong_key_frees_its_quota_and_trains_once_it_is_corrected(team: Team) -> None:
+    blocked = team.submit("blocked", scheduling={"releaseAfterSeconds": 10})
+    keys = team.kubelets["blocked"].environment
+    keys["AWS_SECRET_ACCESS_KEY"] = "expired"
+    await blocked.wait_for_status("the key is refused", reason="StoreRefused")
+
+    second = team.submit("second")
+    await second.wait_for_status("it gets the quota", state="Running", highestStep=13)
+    status = await wait_for_message(blocked, "insufficient unused quota")
+    assert status["problem"]["reason"] == "StoreRefused" and blocked.pods() == {}
+
+    keys |= team.s3.environment()
+    second.kubectl("delete", "dsj", "second", "--wait=false")
+    second.kubectl("delete", "workloads,pods", "-l", "ciuic.io/job=second", "--wait=false")  # There is no collector.
+    await blocked.wait_for_status("it trains", state="Running", highestStep=13)
+    assert blocked.status()["restarts"]["total"] == 0 and "problem" not in blocked.status()

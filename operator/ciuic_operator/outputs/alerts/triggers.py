@@ -12,7 +12,7 @@ from ciuic_api.reasons import WARNINGS, Alerting, Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, Failure, JobStatus, State
 from ciuic_api.status.problems import Problem
-from ciuic_operator.model.status import find_warning, follows_failure, is_blocked, seconds_since
+from ciuic_operator.model.status import find_blocking_reason, find_warning, follows_failure, is_blocked, seconds_since
 from ciuic_operator.model.world import Job, find_saved_checkpoint, get_current_step
 
 from .model import Alert
@@ -31,7 +31,7 @@ def detect_alerts(job: Job, before: JobStatus, now: datetime) -> Iterator[Alert]
     after = job.status
     alert = _make_alert_factory(job, now)
     yield from _detect_restart_alerts(job, before, now, alert)
-    if is_blocked(after) and (before.reason != after.reason or not is_blocked(before)):
+    if find_blocking_reason(after) not in (None, find_blocking_reason(before)):
         yield alert(kind=AlertKind.WAITING, **_get_problem_fields(after.problem))
     if is_blocked(before) and not is_blocked(after):
         yield alert(kind=AlertKind.WAITING, resolved=True, quiet=after.state in TERMINAL, cause=None)

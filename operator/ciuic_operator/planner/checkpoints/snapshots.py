@@ -15,7 +15,7 @@ from ciuic_api.status.job import State
 from ciuic_api.status.waits import Escalation
 from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
 from ciuic_api.wire.messages import AgentState, Handoff, Report, StopSave, Tier
-from ciuic_operator.model.status import find_warning, get_lineage_tip, is_overdue, seconds_since
+from ciuic_operator.model.status import find_warning, get_lineage_tip, is_blocked, is_overdue, seconds_since
 from ciuic_operator.model.world import Job, Pod, World, get_run
 from ciuic_operator.watchdog.faults import describe_unusable_pod
 from ciuic_operator.watchdog.gpu_faults import describe_failed_gpu
@@ -99,7 +99,8 @@ def select_snapshot_to_flush(world: World) -> CheckpointId | None:
         return None
     if _is_newer_save_coming(world):
         return None  # It would have to wait for this upload.
-    if status.capacity_wait is not None:  # The job may shrink or release its pods, and the wait itself can be long.
+    if status.capacity_wait is not None or (is_blocked(status) and not status.ranks_started):
+        # The job may shrink or release its pods, and the wait itself can be long.
         return snapshot
     if status.state is State.FAILED or (status.stop is not None and not has_running_ranks(world)):
         return find_final_snapshot(world)

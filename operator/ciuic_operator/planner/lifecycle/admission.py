@@ -2,7 +2,7 @@
 
 A job has pods only while all of its groups are admitted. Losing an admission works like a suspension: the job saves a
 final checkpoint, deletes its pods and later resumes without counting a restart. A job also gives up its groups for a
-long wait after a failure, and keeps its count of restarts.
+long wait after a failure or a release, and keeps its count of restarts.
 
 `handle_eviction` runs before the rules of every phase, so no state of a job and no edit can keep its pods from a
 scheduler that wants them back. Each of its steps has a deadline. `reconcile_groups` runs after the rules, and returns
@@ -146,8 +146,8 @@ def wait_for_admission(world: World) -> Plan:
     kind = ADMISSION_WAITS.get(reason, WaitKind.INTERVENTION)
     status = clear_stall(world, status)
     plan = make_wait_plan(world, kind, reason, message, status=status, state=state, recheck_after=recheck_seconds)
-    if status.next_start_time is not None:
-        return plan  # The job continues its series of restarts.
+    if status.next_start_time is not None or status.release is not None:
+        return plan  # The job continues its series of restarts or retries.
     return replace(plan, status=update_status(plan.status, start_time=None))  # Deadlines start at the admission.
 
 

@@ -1,4 +1,4 @@
-"""Handles a job that cannot get all of its pods: it shrinks and later grows, or releases its pods and retries.
+"""Handles a job that cannot get all of its pods: it shrinks and later grows, or releases its pods.
 
 `status.internal.capacityWait` records since when the job has lacked pods. An elastic job continues on fewer pods after
 `shrinkAfterSeconds`, and grows again once warm spares are ready. Any other job deletes its pods after
@@ -12,29 +12,22 @@ Jobs do not coordinate: jitter separates their retries, and fair order is left t
 """
 
 from dataclasses import replace
-from datetime import timedelta
 
-from ciuic_api.backoff import add_jitter, backoff_seconds
-from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CapacityWait, JobStatus, State
-from ciuic_api.status.waits import StopCause, WaitKind
-from ciuic_api.wire.messages import AgentState
+from ciuic_api.status.waits import StopCause
 from ciuic_operator.model.plan import (
     Plan,
     PromoteSpare,
-    delete_pods,
     keep_state,
     make_blocked_plan,
     make_plan,
-    make_wait_plan,
     next_attempt,
     starting_state,
 )
 from ciuic_operator.model.status import (
     have_ranks_run,
     join_sentences,
-    parse_time,
     seconds_since,
     timestamp,
     update_status,
@@ -43,9 +36,10 @@ from ciuic_operator.model.world import RECONNECT_SECONDS, Job, Pod, World
 from ciuic_operator.planner.placement.spares import list_warm_spares
 from ciuic_operator.planner.recovery.drain import can_save_checkpoint
 from ciuic_operator.planner.stop import Obstacle, StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
-from ciuic_operator.watchdog.faults import CONFIG_REASONS, IMAGE_REASONS, describe_unusable_pod, find_faults
+from ciuic_operator.watchdog.faults import describe_unusable_pod, find_faults
 
-RETRY_BACKOFF_SECONDS = (30.0, 600.0)
+from .release import begin_backoff, is_idle, is_released
+
 QUOTA_TIMEOUT_SECONDS = 30.0
 """A job that has never run releases its share of a quota after this time, because no autoscaler will add to a quota."""
 
@@ -59,7 +53,7 @@ def track_capacity_wait(world: World, plan: Plan) -> Plan:
         if wait is None:
             return plan
         return replace(plan, status=update_status(status, capacity_wait=None))
-    if wait is not None and wait.retry_time is not None:
+    if is_released(status):
         return plan
     pods = world.current_pods
     is_unhealthy = _has_unhealthy_pod(world)
@@ -100,7 +94,7 @@ def end_capacity_wait(world: World) -> Plan | None:
     store."""
     wait = world.job.status.capacity_wait
     elastic = world.job.spec.elastic
-    if wait is None or not (_lacks_capacity(world) or _has_unhealthy_pod(world)) or not _is_idle(world):
+    if wait is None or not (_lacks_capacity(world) or _has_unhealthy_pod(world)) or not is_idle(world):
         return None
     nodes = _find_smaller_size(world)
     waited_seconds = seconds_since(wait.since, world.now)
@@ -110,7 +104,7 @@ def end_capacity_wait(world: World) -> Plan | None:
     assessment = assess_checkpoint(world, StopCause.SHORTAGE)
     if assessment.outcome is StopResult.SAVED:
         if nodes is None:
-            return _release_pods(world, wait)
+            return begin_backoff(world)
         return _shrink_job(world, nodes)
     if world.stale_agents or assessment.obstacle is Obstacle.SHARDS_MISSING:
         return None  # Other rules replace an unreachable pod, after which its shards no longer count.
@@ -124,24 +118,6 @@ def end_capacity_wait(world: World) -> Plan | None:
         " Check the store, or suspend the job to give up that checkpoint.",
     )
     return make_blocked_plan(world, Reason.WAITING_FOR_STORE, message)
-
-
-def _is_idle(world: World) -> bool:
-    """Return whether it is known that no rank is running and no image is being pulled."""
-    if world.reconnecting or any(_may_be_pulling(world, pod) for pod in world.active_pods):
-        return False
-    return all(agent.report.state is AgentState.QUIESCED for agent in world.slot_agents.values() if agent.fresh)
-
-
-def _may_be_pulling(world: World, pod: Pod) -> bool:
-    """Return whether a pod is starting on its node without a known error.
-
-    The pod status does not show pulls as such.
-    """
-    if pod.node is None or pod.phase != "Pending":
-        return False
-    has_error = pod.waiting_reason in (*IMAGE_REASONS, *CONFIG_REASONS) or pod.uid in world.startup_warnings
-    return not has_error and not pod.init_error
 
 
 def _get_timeout_seconds(job: Job) -> float:
@@ -158,43 +134,6 @@ def _is_release_due(world: World, wait: CapacityWait) -> bool:
     if wait.refused and not have_ranks_run(job.status):
         timeout_seconds = min(timeout_seconds, QUOTA_TIMEOUT_SECONDS)
     return seconds_since(wait.since, world.now) >= timeout_seconds
-
-
-def _release_pods(world: World, wait: CapacityWait) -> Plan:
-    initial_seconds, max_seconds = RETRY_BACKOFF_SECONDS
-    releases = wait.releases + 1
-    seconds = backoff_seconds(releases, min(initial_seconds, _get_timeout_seconds(world.job)), max_seconds)
-    seconds = add_jitter(seconds, f"{world.job.namespace}/{world.job.name}/{releases}")
-    retry_time = timestamp(world.now + timedelta(seconds=seconds))
-    wait = wait.model_copy(update={"since": timestamp(world.now), "releases": releases, "retry_time": retry_time})
-    return replace(_keep_released(world, wait), urgent=True)
-
-
-# Retrying
-
-
-def wait_for_retry(world: World) -> Plan | None:
-    """Keep a job without pods until its backoff has ended."""
-    status = world.job.status
-    wait = world.job.status.capacity_wait
-    if wait is None or wait.retry_time is None:
-        return None
-    if _get_timeout_seconds(world.job) and (parse_time(wait.retry_time) > world.now or world.active_pods):
-        return _keep_released(world, wait)
-    status = update_status(status, capacity_wait=CapacityWait(since=timestamp(world.now), releases=wait.releases))
-    message = f"Requesting {format_count(world.job.nodes, 'pod')} again."
-    return make_plan(world, status, starting_state(status), Reason.CREATING_PODS, message, urgent=True)
-
-
-def _keep_released(world: World, wait: CapacityWait) -> Plan:
-    status = update_status(world.job.status, capacity_wait=wait)
-    source = "quota" if wait.refused else "cluster"
-    message = (
-        f"Waiting until {wait.retry_time} to request {format_count(world.job.nodes, 'pod')} again, because the {source}"
-        f" had room for only {min(wait.held_pods, world.job.nodes - 1)}."
-    )
-    actions = delete_pods(world.active_pods, "the job cannot get all of its pods")
-    return make_wait_plan(world, WaitKind.INTERVENTION, Reason.PODS_RELEASED, message, status=status, actions=actions)
 
 
 # Elastic sizes

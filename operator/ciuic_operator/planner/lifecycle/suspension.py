@@ -124,15 +124,18 @@ def release_pods(world: World, cause: StopCause, summary: str) -> Plan | None:
 
 
 def resume_backoff(world: World) -> Plan | None:
-    """Keep the count and the next start of a job that has given up or lost its admission after a failure.
+    """Keep the count and the next start of a job that has given up or lost its admission while it waited.
 
     If a new admission reset the count, a job with a bug would never end.
     """
     status = world.job.status
-    if status.next_start_time is None:
+    if status.next_start_time is None and status.release is None:
         return None
-    status = update_status(next_attempt(world, status), allocated_at=None, unused_attempts=status.unused_attempts + 1)
-    return make_plan(world, status, State.RESTARTING, Reason.RESUMED, "The job is admitted again.", urgent=True)
+    if status.attempt > 0:
+        status = update_status(next_attempt(world, status), unused_attempts=status.unused_attempts + 1)
+    status = update_status(status, allocated_at=None)
+    state = State.PENDING if status.next_start_time is None else State.RESTARTING
+    return make_plan(world, status, state, Reason.RESUMED, "The job is admitted again.", urgent=True)
 
 
 def resume_job(world: World, cause: str = "") -> Plan:
@@ -327,6 +330,7 @@ def _adopt_spec(world: World, plan: Plan) -> Plan:
         launch_mode=None,
         preflight=None,
         capacity_wait=None,
+        release=None,
         unprotected_save=None,
     )
     return replace(plan, status=status)

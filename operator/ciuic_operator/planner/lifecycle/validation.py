@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from ciuic_api.reasons import Reason
+from ciuic_api.schedulers.kueue import KUEUE, LABEL_QUEUE
 from ciuic_api.spec.validation import find_missing_store_error
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import WaitKind
@@ -39,6 +40,11 @@ def find_spec_error(world: World) -> tuple[Reason, str] | None:
     status = world.job.status
     if not world.active_pods and job.claims.error:
         return Reason.POD_CONFIG_ERROR, job.claims.error
+    if not world.active_pods and world.requires_queue and KUEUE not in job.schedulers:
+        return Reason.INVALID_SPEC, (
+            f"Namespace {job.namespace} requires a queue, but neither the job nor its class has the label"
+            f" {LABEL_QUEUE}. Set it to one of `kubectl get localqueues -n {job.namespace}`."
+        )
     if not world.active_pods and list_outdated_fields(job):  # No pod may be built from an invalid edit.
         return find_spec_problem(job)
     if world.pods or (status.attempt > 0 and not job.pod_error and not _has_deepspeed_error(job)):

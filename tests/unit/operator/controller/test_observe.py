@@ -322,6 +322,13 @@ class TestStartupWarnings:
         sources.warnings = (self.warning("NetworkNotReady", "cni", 51), pulls)
         assert (await sources.collect()).world.startup_warnings == {}
 
+    @pytest.mark.parametrize(("failed_seconds_ago", "is_pulling"), [(51, True), (49, False)])
+    async def test_new_pull_is_seen_behind_an_old_error(self, failed_seconds_ago: int, is_pulling: bool) -> None:
+        sources = self.waiting(60, "ImagePullBackOff")
+        pulls = PodEvent(reason="Pulling", message="a large image", last_timestamp=NOW - timedelta(seconds=50))
+        sources.warnings = (self.warning("Failed", "Error: ImagePullBackOff", failed_seconds_ago), pulls)
+        assert (await sources.collect()).world.is_pulling_again is is_pulling
+
     async def test_latest_warning_is_cached_and_refreshed(self) -> None:
         sources = self.waiting()
         for _ in range(2):
@@ -355,7 +362,9 @@ class TestStartupWarnings:
         sources.now = WARNING_TTL_SECONDS + 1
         assert (await sources.collect()).world.startup_warnings == {}
 
-    @pytest.mark.parametrize(("seconds", "waiting_reason"), [(2, "ContainerCreating"), (60, "ImagePullBackOff")])
+    @pytest.mark.parametrize(
+        ("seconds", "waiting_reason"), [(2, "ContainerCreating"), (60, "CreateContainerConfigError")]
+    )
     async def test_events_are_not_fetched_for_new_pods_or_known_causes(
         self, seconds: float, waiting_reason: str
     ) -> None:

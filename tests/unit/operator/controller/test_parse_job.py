@@ -28,7 +28,6 @@ LABEL = "ciuic.io/watchdog"
             },
             "with elastic it must divide ranksPerNode",
         ),
-        ({"scheduling": {"gangScheduler": "Volcano", "releaseAfterSeconds": 60}}, "releaseAfterSeconds is 60"),
     ],
 )
 def test_capacity_setting_without_effect_is_rejected(spec: dict[str, Any], message: str) -> None:

@@ -131,7 +131,8 @@ def test_rollbacks_stay_in_the_history_after_many_other_failures() -> None:
 
 @pytest.mark.parametrize(("limit", "min_seconds"), [(1, 10), (6, 1800)])
 def test_failed_init_containers_count_once_for_all_pods(limit: int, min_seconds: int) -> None:
-    job = FailingJob(with_limit(limit), status=builders.status(State.PENDING, 0, ranks_started=False))
+    spec = with_limit(limit) | {"scheduling": {"releaseAfterSeconds": 0}}
+    job = FailingJob(spec, status=builders.status(State.PENDING, 0, ranks_started=False))
     for tries in range(1, 20):
         for slot in SLOTS:
             job.seconds += 1

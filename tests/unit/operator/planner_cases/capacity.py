@@ -3,7 +3,7 @@
 from typing import Any
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import CapacityWait, JobStatus
+from ciuic_api.status.job import CapacityWait, JobStatus, Release
 from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
 from ciuic_operator.model.plan import PromoteSpare
@@ -29,7 +29,7 @@ from tests.unit.operator.planner_cases.spares import GPU_LOST, idle_report, spar
 
 LONG_AGO = "2026-11-30T11:40:00Z"
 WAIT = CapacityWait(since=LONG_AGO, held_pods=1)
-RELEASED = CapacityWait(since=LONG_AGO, held_pods=1, releases=1, retry_time="2026-11-30T11:59:50Z")
+RELEASED = Release(count=1, generation=1, retry_time="2026-11-30T11:59:50Z")
 NO_NODE = "0/2 nodes are available: 2 Insufficient cpu. preemption: 0/2 nodes are available."
 UNSCHEDULED = pod(1, 2, node=None, phase="Pending", unschedulable=NO_NODE)
 ELASTIC: Any = {"elastic": {"minNodes": 1}}
@@ -54,7 +54,7 @@ def shrunk(report: Report, **fields: Any) -> World:
     return with_spare_reports(base, n3=idle_report())
 
 
-RETRY_IS_DUE = world(job(restarting(capacity_wait=RELEASED)))
+RETRY_IS_DUE = world(job(restarting(capacity_wait=WAIT, release=RELEASED)))
 CASES = (
     Case(
         "the pending status is one sentence",
