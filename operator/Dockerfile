@@ -1,5 +1,5 @@
 # The operator image. Build it from the repository root:
-#   docker build -f operator/Dockerfile -t ciuic/deepseekjob-operator:0.1.0 .
+#   docker build -f operator/Dockerfile -t registry.example.com/ml/deepseekjob-operator:0.1.0 .
 # Optional: --secret id=ca (certificate bundle), --secret id=registry (shell exports for uv and pip) and
 # --build-context wheels=DIR (local packages); none of them ends up in a layer.
 ARG BASE=docker.io/library/debian:bookworm-slim

@@ -122,7 +122,7 @@ class LocalCluster(Cluster):
         os.environ["KUBECONFIG"] = str(layout.kubeconfig)
         # A rebuilt image has the same tag, so something else must change to replace the operator's pod.
         marker = f"podAnnotations.demo-run=at-{time.time_ns()}"
-        return [f"trainerImage={builds.IMAGES[trainer].name}", "chaos.allowed=true", marker]
+        return [*builds.list_chart_values(trainer), "chaos.allowed=true", marker]
 
     def list_shell_commands(self) -> list[str]:
         layout = Layout.from_environment()

@@ -1,5 +1,5 @@
 # The trainer and its offline commands, with torch, DeepSpeed and transformers. Build it from the repository root:
-#   docker build -f trainer_image/Dockerfile -t ciuic/deepseek-train:latest .
+#   docker build -f trainer_image/Dockerfile -t registry.example.com/ml/deepseek-train:latest .
 # For NVIDIA drivers older than 580, add --build-arg CUDA=12.
 # For a small x86-64 image without GPU support, add --build-arg CUDA=none --build-arg CUDA_OPS=0.
 # Optional: --secret id=ca (certificate bundle), --secret id=registry (shell exports for uv and pip) and

@@ -45,6 +45,7 @@ from tests.support import ROOT, host_load
 from tests.support.benchmark_report import describe_machine, get_code_hash, get_commit
 from tests.support.cluster import jobs, training_nodes
 from tests.support.cluster.governance import governed_namespace
+from tools.localcluster.builds import list_chart_values
 
 INJECTIONS = int(os.environ.get("INJECTIONS", "10"))
 RECORD = ROOT / "docs/measurements/failures.json"
@@ -266,7 +267,7 @@ def install() -> None:
         "--create-namespace",
         "--take-ownership",
         "--set",
-        "chaos.allowed=true,trainerImage=ciuic/deepseek-train:dev",
+        ",".join([*list_chart_values(), "chaos.allowed=true"]),
         "--wait",
     ]
     environment = os.environ | {"KUBECONFIG": os.environ.get("KUBECONFIG") or str(CACHE / "run" / "admin.conf")}

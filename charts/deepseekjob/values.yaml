@@ -2,7 +2,8 @@
 
 image:
   # The agent and trainer images are next to this one, so a mirror needs only this value.
-  repository: ciuic/deepseekjob-operator
+  # No images are published yet. This default names no registry, so nothing can be pulled until you replace it.
+  repository: set-image-repository.invalid/deepseekjob-operator
   # Selects all three images by this tag instead of their digests. Set it if you copied them with `docker push`, which changes digests.
   tag: ""
   # The digest of another operator image (sha256:...). It takes precedence over the tag.
@@ -24,6 +25,9 @@ replicaCount: 1
 
 # Limits the operator and its permissions to these namespaces, which must exist. Default: all namespaces.
 watchNamespaces: []
+
+# Jobs in these namespaces get no pods unless they or their class name a Kueue queue. See docs/jobs/scheduling.md.
+requireQueueIn: []
 
 # These policies need a network plugin that enforces NetworkPolicy. See docs/cluster/operations.md.
 networkPolicy:
@@ -188,3 +192,16 @@ tolerations: []
 affinity: {}
 podLabels: {}
 podAnnotations: {}
+
+# Replaces the name of the Deployment, which also begins the names of the other objects. At most 50 characters.
+fullnameOverride: ""
+# Labels for the operator's pods and for all objects that are removed on uninstall.
+commonLabels: {}
+# These are merged over the defaults, which satisfy the restricted Pod Security Standard.
+podSecurityContext: {}
+securityContext: {}
+# Use this if the API server cannot reach pod addresses, as on EKS with another network plugin. Also change webhook.port.
+hostNetwork: false
+# Volumes for the operator, for example with the private CA of an alert receiver. See docs/cluster/alerts.md.
+extraVolumes: []
+extraVolumeMounts: []

@@ -237,6 +237,7 @@ def build_components(
         creation_errors=creation_errors,
         cluster=cluster,
         receivers=config.receivers,
+        queue_namespaces=config.queue_namespaces,
         server_identity=platform.server_url,
         secret=rotator.peer_secret,
         path_secret=rotator.path_secret,

@@ -23,12 +23,13 @@ from tests.support.needs import require
 from tests.support.plugins.selection import list_suites
 from tests.support.recorded_traces import PodTransitions
 from tools.host import Need
+from tools.localcluster.builds import list_chart_values
 from tools.processes.api_client import reader
 from tools.processes.api_server import ESTABLISHED, binary
 
 RELEASE = "deepseekjob"
 RELEASE_NAMESPACE = "deepseekjob-system"
-VALUES = "chaos.allowed=true,trainerImage=ciuic/deepseek-train:dev,resources.requests.cpu=100m"
+VALUES = ",".join([*list_chart_values(), "chaos.allowed=true", "resources.requests.cpu=100m"])
 SELECTOR = f"app.kubernetes.io/instance={RELEASE}"
 
 

@@ -70,7 +70,9 @@ def test_chaos_injects_the_requested_fault(apply: Apply, deepseek: Command, name
     # The condition can already be set if the host's disk is nearly full.
     status = job.wait("/dev/shm is reported", lambda status: "left in /dev/shm" in str(status.get("warnings")))
     (short,) = (item for item in status["warnings"] if item["reason"] == "ResourcePressure")
-    assert " of 64 MiB left in /dev/shm; raise memory.shm" in short["cause"] and short["pod"] == job.pod_name(1)
+    assert " of 64 MiB left in /dev/shm; raise or remove memory.shm" in short["cause"] and short["pod"] == job.pod_name(
+        1
+    )
     output = deepseek("chaos", "memory", "target", "--rank", "1", "-n", namespace).stdout
     assert output == f"Injected a fault into rank 1 (pod {job.pod_name(1)}, node node1): memory\n"
     status = job.wait("the next attempt runs", partial(_is_running_attempt, 2))

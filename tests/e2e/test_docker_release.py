@@ -1,23 +1,27 @@
 """Release with real Docker, install the chart, release a change under the same version, and upgrade.
 
-The local cluster's node pulls the images from the registry, and keeps those of the first release.
+The local cluster's node pulls the images from the registry, and keeps those of the first release. Another test follows
+the README from `make release` to a recovery.
 """
 
 import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
+import yaml
 
 from tests.e2e.conftest import RELEASE, RELEASE_NAMESPACE, VALUES, Apply, Operator
 from tests.support import CHART, ROOT
 from tests.support.cluster.commands import Command
-from tests.support.cluster.jobs import REPORT_STEPS, TrainingJob, script
+from tests.support.cluster.jobs import REPORT_STEPS, S3_BUCKET, S3_ENDPOINT, S3_KEY, S3_SECRET, TrainingJob, script
 from tests.support.processes.docker_engine import DockerHost, run_docker
 from tools import release
 from tools.localcluster import builds, images
 from tools.localcluster.layout import Layout
+from tools.recipes import EXAMPLES
 
 pytestmark = pytest.mark.suite("host")
 
@@ -114,3 +118,47 @@ def test_rebuild_reaches_new_jobs_and_leaves_old_ones(
     docker.run(oras, "cp", "--from-plain-http", "--to-oci-layout", name, carried)
     docker.run(oras, "cp", "--to-plain-http", "--from-oci-layout", carried, name.replace("/ml/", "/internal/") + ",1")
     assert read_image_build(docker, new.status()["agentImage"].replace("/ml/", "/internal/")) == "second"
+
+
+def shrink_to_cpus(job: dict[str, Any]) -> dict[str, Any]:
+    """Keep the labels and the ZeRO-3 settings of the README's job, with a tiny model on four CPU ranks."""
+    training = job["spec"]["training"]
+    del training["model"], training["data"], job["spec"]["network"]["rdma"]
+    training |= {"steps": 10**6, "checkpointEverySteps": 5, "accumulation": {"steps": 1}}
+    training["deepspeed"]["zero_optimization"]["zero_hpz_partition_size"] = 2
+    job["spec"] |= {"accelerator": "cpu", "ranksPerNode": 2, "resources": {"limits": {"memory": "4Gi"}}}
+    return job
+
+
+@pytest.mark.usefixtures("without_installation")
+def test_readme_installs_the_operator_and_its_job_recovers(
+    docker: DockerHost, checkout: Path, helm: Command, kubectl: Command, namespace: str
+) -> None:
+    """Unlike in the README, the base image is the local one, the trainer has no CUDA, and the registry has no TLS."""
+    variables = (f"REGISTRY={docker.registry}/ml", f"BASE={images.base_name()}", "CUDA=none", "CUDA_OPS=0")
+    docker.run("make", "-C", checkout, "release", *variables)
+    address = f"oci://{docker.registry}/ml/charts/deepseekjob"
+    helm("install", RELEASE, address, "--plain-http", "--version", VERSION, "-n", RELEASE_NAMESPACE, "--wait")
+    keys = (f"--from-literal=AWS_ACCESS_KEY_ID={S3_KEY}", f"--from-literal=AWS_SECRET_ACCESS_KEY={S3_SECRET}")
+    kubectl("create", "secret", "generic", "s3-credentials", "-n", namespace, *keys)
+
+    replacements = {"my-bucket": S3_BUCKET, "https://s3.example.com": S3_ENDPOINT, "[default]": f"[{namespace}]"}
+    text = "---\n".join((EXAMPLES / name).read_text() for name in ("job-class.yaml", "deepseekjob.yaml"))
+    for example, actual in replacements.items():
+        text = text.replace(example, actual)
+    job_class, body = yaml.safe_load_all(text)
+    kubectl("apply", "-n", namespace, "-f", "-", stdin=yaml.safe_dump_all([job_class, shrink_to_cpus(body)]))
+    try:
+        job = TrainingJob(kubectl, namespace, body["metadata"]["name"], {})
+        job.wait_committed(10)
+        assert not job.status().get("warnings") and f"/deepseek-train:{VERSION}@" in job.status()["image"]
+        job.delete_pod(1, grace_seconds=0)
+        job.wait("it trains again", lambda status: status["state"] == "Running" and status["attempt"] == 2)
+
+        # Pods keep each other's snapshots, so only the loss of both needs the bucket.
+        kubectl("delete", "pods", "--all", "-n", namespace, "--grace-period=0", "--force")
+        status = job.wait("it trains again", lambda status: status["state"] == "Running" and status["attempt"] > 2)
+        assert status["restored"]["tier"] == "Store" and status["restored"]["step"] >= 10
+        assert job.get()["spec"]["checkpoint"]["path"] == f"s3://{S3_BUCKET}/deepseek-ckpts"
+    finally:
+        kubectl("delete", "dsjc", job_class["metadata"]["name"])

@@ -46,6 +46,11 @@ IMAGES = {
 }
 
 
+def list_chart_values(trainer: str = "trainer") -> list[str]:
+    """Return the chart values that select the images of the local cluster, as NAME=VALUE."""
+    return [f"image.repository={IMAGES['operator'].name.partition(':')[0]}", f"trainerImage={IMAGES[trainer].name}"]
+
+
 def qualify_name(name: str) -> str:
     """Return the fully qualified image reference that the kubelet uses, with the default registry and tag."""
     first, _, rest = name.partition("/")

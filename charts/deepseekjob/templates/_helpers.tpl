@@ -2,10 +2,12 @@
 
 {{- define "deepseekjob.fullname" -}}
 {{- $pattern := ternary "^[a-z][a-z0-9-]*$" "^[a-z0-9-]*$" (semverCompare "<1.36-0" .Capabilities.KubeVersion.Version) -}}
-{{- if not (regexMatch $pattern .Release.Name) -}}
+{{- if not (or .Values.fullnameOverride (regexMatch $pattern .Release.Name)) -}}
 {{- fail (printf "the release name %s is not a valid Service name; choose a name that begins with a letter and has no dot" .Release.Name) -}}
 {{- end -}}
-{{- if contains .Chart.Name .Release.Name -}}
+{{- if .Values.fullnameOverride -}}
+{{- .Values.fullnameOverride -}}
+{{- else if contains .Chart.Name .Release.Name -}}
 {{- .Release.Name | trunc 50 | trimSuffix "-" -}}
 {{- else -}}
 {{- printf "%s-%s" .Release.Name .Chart.Name | trunc 50 | trimSuffix "-" -}}
@@ -75,6 +77,21 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
+{{- range $name, $value := .Values.commonLabels }}
+{{- if has $name (list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/version" "app.kubernetes.io/managed-by" "helm.sh/chart") }}
+{{- fail (printf "commonLabels has %s, which the chart sets itself; remove it" $name) }}
+{{- end }}
+{{ $name }}: {{ $value | quote }}
+{{- end }}
+{{- end -}}
+
+{{- /* Merges the keys of `values` over `defaults`. Helm's own merge would ignore false and 0. */ -}}
+{{- define "deepseekjob.override" -}}
+{{- $result := .defaults -}}
+{{- range $name, $value := .values -}}
+{{- $_ := set $result $name $value -}}
+{{- end -}}
+{{- toYaml $result -}}
 {{- end -}}
 
 {{- /* The alert receivers as JSON for the operator. Their Secrets are mounted separately. */ -}}

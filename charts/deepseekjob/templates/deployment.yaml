@@ -4,6 +4,9 @@
 {{- if and .Values.webhook.enabled (has (int .Values.webhook.port) (list (int .Values.agentServer.port) (int .Values.metrics.port))) -}}
 {{- fail (printf "webhook.port is %d, which agentServer.port or metrics.port already uses; choose another port" (int .Values.webhook.port)) -}}
 {{- end -}}
+{{- if and .Values.hostNetwork .Values.webhook.enabled (eq (int .Values.webhook.port) 10250) -}}
+{{- fail "webhook.port is 10250, which the kubelet uses on the node's network; with hostNetwork, choose another port such as 9443" -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -30,9 +33,8 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "deepseekjob.labels" . | nindent 8 }}
         {{- /* A service mesh sidecar would require client certificates, which agents do not have. */}}
-        {{- merge (dict) (.Values.podLabels | default dict) (dict "sidecar.istio.io/inject" "false") | toYaml | nindent 8 }}
+        {{- merge (include "deepseekjob.selector" . | fromYaml) (.Values.podLabels | default dict) (include "deepseekjob.labels" . | fromYaml) (dict "sidecar.istio.io/inject" "false") | toYaml | nindent 8 }}
       {{- with .Values.podAnnotations }}
       annotations:
         {{- toYaml . | nindent 8 }}
@@ -46,16 +48,17 @@ spec:
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . | quote }}
       {{- end }}
+      {{- if .Values.hostNetwork }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
+      {{- $context := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") }}
+      {{- /* OpenShift assigns a UID range to each namespace and rejects other UIDs. */}}
+      {{- if not (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
+      {{- $context = merge $context (dict "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532) }}
+      {{- end }}
       securityContext:
-        runAsNonRoot: true
-        {{- /* OpenShift assigns a UID range to each namespace and rejects other UIDs. */}}
-        {{- if not (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        {{- end }}
-        seccompProfile:
-          type: RuntimeDefault
+        {{- include "deepseekjob.override" (dict "defaults" $context "values" .Values.podSecurityContext) | nindent 8 }}
       containers:
         - name: operator
           image: {{ include "deepseekjob.image" . | quote }}
@@ -115,6 +118,10 @@ spec:
             - name: CIUIC_WATCH_NAMESPACES
               value: {{ join "," . | quote }}
             {{- end }}
+            {{- with .Values.requireQueueIn }}
+            - name: CIUIC_QUEUE_NAMESPACES
+              value: {{ join "," . | quote }}
+            {{- end }}
             {{- if ((.Values.networkPolicy).jobs).enabled }}
             - name: CIUIC_JOB_NETWORK_POLICIES
               value: "true"
@@ -151,11 +158,9 @@ spec:
               port: metrics
             periodSeconds: 2
             timeoutSeconds: 5
+          {{- $context = dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
           securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
+            {{- include "deepseekjob.override" (dict "defaults" $context "values" .Values.securityContext) | nindent 12 }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
@@ -165,6 +170,9 @@ spec:
             - name: alerts-{{ .name }}
               mountPath: /etc/deepseekjob/alerts/{{ .name }}
               readOnly: true
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
         # Python's ssl module can load the agent server's private key only from a file.
@@ -179,6 +187,9 @@ spec:
             secretName: {{ .secretName | quote }}
             optional: true
             defaultMode: 0440
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
       {{- with .Values.nodeSelector }}
       nodeSelector:

@@ -70,6 +70,8 @@ class Settings:
     max_moving_pods: int = DEFAULT_MAX_MOVING_PODS
     watch_namespaces: tuple[str, ...] = ()
     """The operator manages jobs only in these namespaces. If it is empty, it manages all namespaces."""
+    queue_namespaces: tuple[str, ...] = ()
+    """Jobs in these namespaces get no pods without a Kueue queue. The chart sets them from requireQueueIn."""
     job_network_policies: bool = False
     """Whether each job gets a NetworkPolicy that allows ingress only from its own pods."""
     chaos_allowed: bool = False
@@ -133,6 +135,7 @@ def from_environment(environ: Mapping[str, str]) -> Settings:
         min_signal_seconds=_parse_count(environ, "CIUIC_MIN_SIGNAL_SECONDS", DEFAULT_MIN_SIGNAL_SECONDS, 0, 86400),
         max_moving_pods=_parse_count(environ, "CIUIC_MAX_MOVING_PODS", DEFAULT_MAX_MOVING_PODS, 1, 10000),
         watch_namespaces=_parse_namespaces(environ, "CIUIC_WATCH_NAMESPACES"),
+        queue_namespaces=_parse_namespaces(environ, "CIUIC_QUEUE_NAMESPACES"),
         job_network_policies=_parse_bool(environ, "CIUIC_JOB_NETWORK_POLICIES"),
         chaos_allowed=_parse_bool(environ, "CIUIC_CHAOS_ALLOWED"),
     )

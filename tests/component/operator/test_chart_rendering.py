@@ -1,6 +1,7 @@
 """Test chart rendering. These tests need only Helm, which is installed with the local cluster."""
 
 import json
+import re
 import subprocess
 from typing import Any
 
@@ -9,7 +10,7 @@ import yaml
 
 from ciuic_api.names import LABEL_LEADER
 from ciuic_operator.model.node_signals import Source, parse_signal_table
-from tests.support import CHART
+from tests.support import CHART, ROOT
 from tests.support.node_signals import encode_presets
 from tools.processes.api_server import binary
 
@@ -69,13 +70,40 @@ def test_uninstall_keeps_crd_and_policies() -> None:
     }
 
 
+def test_chart_without_values_pulls_nothing_and_says_what_to_set() -> None:
+    result = helm("install", "deepseekjob", str(CHART), "--dry-run=client", "--set", "crds.install=false")
+    manifest, _, notes = result.stdout.partition("NOTES:")
+    images = re.findall(r"(\S+)/deepseek[\w-]+:\d", manifest + (ROOT / "deploy/install.yaml").read_text())
+    assert images and all(registry.endswith(".invalid") for registry in images), result.stderr
+    assert "--set image.repository=" in notes
+
+
+def test_conventional_values_reach_the_objects() -> None:
+    documents = render(
+        "fullnameOverride=trainer,commonLabels.team=ml,podLabels.team=infra,hostNetwork=true,webhook.port=9443",
+        "podSecurityContext.runAsUser=1000,securityContext.readOnlyRootFilesystem=false,requireQueueIn={a,b}",
+        "extraVolumes[0].name=ca,extraVolumes[0].configMap.name=ca",
+        "extraVolumeMounts[0].name=ca,extraVolumeMounts[0].mountPath=/etc/ca",
+    )
+    (deployment,) = [document for document in documents if document["kind"] == "Deployment"]
+    pod = deployment["spec"]["template"]
+    container = operator_container(documents)
+    assert (deployment["metadata"]["name"], deployment["metadata"]["labels"]["team"]) == ("trainer", "ml")
+    assert pod["metadata"]["labels"]["team"] == "infra" and pod["spec"]["hostNetwork"]
+    assert pod["spec"]["securityContext"].items() >= {"runAsUser": 1000, "runAsNonRoot": True}.items()
+    assert container["securityContext"].items() >= {"readOnlyRootFilesystem": False}.items()
+    assert pod["spec"]["volumes"][-1]["name"] == container["volumeMounts"][-1]["name"] == "ca"
+    assert {"name": "CIUIC_QUEUE_NAMESPACES", "value": "a,b"} in container["env"]
+    assert "choose another port" in helm("template", "a", str(CHART), "--set", "hostNetwork=true").stderr
+
+
 def test_digest_subchart_switch_and_pod_labels_are_supported() -> None:
     """The chart accepts an image digest, a parent chart's `enabled` value and overridden pod labels."""
     digest = f"sha256:{'0' * 64}"
     values = (f"image.digest={digest}", "enabled=true", "podLabels.sidecar\\.istio\\.io/inject=yes")
     documents = render(*values, release="of-2024")
     (deployment,) = [document for document in documents if document["kind"] == "Deployment"]
-    assert operator_container(documents)["image"] == f"ciuic/deepseekjob-operator@{digest}"
+    assert operator_container(documents)["image"] == f"set-image-repository.invalid/deepseekjob-operator@{digest}"
     labels = deployment["spec"]["template"]["metadata"]["labels"]
     assert labels["app.kubernetes.io/instance"] == "of-2024" and labels["sidecar.istio.io/inject"] == "yes"
     assert all(isinstance(item.get("value", ""), str) for item in operator_container(documents)["env"])
@@ -130,7 +158,7 @@ def test_values_reach_the_operator() -> None:
         render("image.tag=dev", "agentServer.port=9443", "metrics.port=9090", "logLevel=DEBUG", "extraEnv.NO_PROXY=all")
     )
     env = {entry["name"]: entry.get("value") for entry in container["env"]}
-    assert container["image"] == "ciuic/deepseekjob-operator:dev" and container["imagePullPolicy"] == "IfNotPresent"
+    assert container["image"].endswith("/deepseekjob-operator:dev") and container["imagePullPolicy"] == "IfNotPresent"
     assert env["CIUIC_AGENT_SERVER_PORT"] == "9443" and env["CIUIC_METRICS_PORT"] == "9090"
     assert env["CIUIC_LOG_LEVEL"] == "DEBUG" and env["NO_PROXY"] == "all"
     assert {port["name"]: port["containerPort"] for port in container["ports"]} == {
