@@ -76,7 +76,7 @@ async def test_recipe_trains_resumes_exactly_and_exports(
         agent = new_agent(
             command=(),
             training=Training.model_validate(fields).to_json(),
-            accelerator=spec["accelerator"],
+            accelerator=spec.get("accelerator", "nvidia"),
             ranks_per_node=ranks,
             store=s3.config(),
             checkpoint_every_steps=2,
