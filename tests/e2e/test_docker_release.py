@@ -158,8 +158,7 @@ def test_readme_installs_the_operator_and_its_job_recovers(
         # Pods keep each other's snapshots, so only the loss of both needs the bucket.
         kubectl("delete", "pods", "--all", "-n", namespace, "--grace-period=0", "--force")
         status = job.wait("it trains again", lambda status: status["state"] == "Running" and status["attempt"] > 2)
-        restored = status["checkpoints"]["restored"]
-        assert restored["tier"] == "Store" and restored["step"] >= 10
+        assert status["checkpoints"]["restored"]["step"] >= 10 and status["failureHistory"][-1]["tier"] == "Store"
         assert job.get()["spec"]["checkpoint"]["path"] == f"s3://{S3_BUCKET}/deepseek-ckpts"
     finally:
         kubectl("delete", "dsjc", job_class["metadata"]["name"])
