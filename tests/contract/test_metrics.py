@@ -55,7 +55,8 @@ def make_metrics() -> Metrics:
         warnings=(warning("TrainerWarning"),),
         slow_rank=SlowRank(rank=1, since="2026-11-30T11:58:00Z", percent=180, sustained=True),
     )
-    jobs = [replace(builders.job(), status=running), replace(builders.job(), name="other")]
+    blocked = JobStatus(state=State.PENDING, reason="StoreRefused")
+    jobs = [replace(builders.job(), status=running), replace(builders.job(), name="other", status=blocked)]
     metrics.register_sources(jobs=lambda: jobs, agents=lambda: 2, ages={"pods": lambda: 1.5})
     metrics.registry.register(GpuSeries(lambda: jobs[:1], make_agents))
     verdict = Verdict(node="gpu-07", problem="GpuFault", namespace="team", at=builders.NOW)

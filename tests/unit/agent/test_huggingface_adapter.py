@@ -41,7 +41,19 @@ def test_save_finishes_after_its_callbacks_and_keeps_the_best_one(
     session = huggingface._Session()
     session._save_checkpoint(lambda _: events.begin_save.assert_called_once_with(PATH), make_trainer(best=best))
     session.call_event(lambda *_: events.finish_save.assert_not_called(), None, "on_save")
-    events.finish_save.assert_called_once_with(PATH, Scope.RANK, step=4, kept=kept, defect=None)
+    events.finish_save.assert_called_once_with(PATH, Scope.RANK, step=4, kept=kept, defect=None, later_saves=None)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "limit", "expected"), [("steps", None, 9), ("steps", 3, 3), ("epoch", None, 2), ("best", None, None)]
+)
+def test_later_saves_follow_the_schedule_and_the_limit(
+    tmp_path: Path, strategy: str, limit: int | None, expected: int | None
+) -> None:
+    (newest := tmp_path / "checkpoint-100").mkdir()
+    state = SimpleNamespace(save_steps=100, global_step=100, max_steps=950, epoch=1.0, num_train_epochs=3)
+    trainer = SimpleNamespace(state=state, args=SimpleNamespace(save_strategy=strategy, save_total_limit=limit))
+    assert huggingface._count_later_saves(trainer, newest) == expected
 
 
 def test_save_of_an_override_is_reported_once_and_needs_no_callback(events: MagicMock) -> None:

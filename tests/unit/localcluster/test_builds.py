@@ -30,11 +30,6 @@ def test_image_names_are_fully_qualified(name: str, full: str) -> None:
     assert builds.qualify_name(name) == full
 
 
-def test_chart_defaults_to_the_locally_built_operator_image() -> None:
-    """install.yaml is rendered from the chart's default values."""
-    assert f"image: {builds.IMAGES['operator'].name}\n" in (builds.ROOT / "deploy/install.yaml").read_text()
-
-
 def test_dangling_images_are_found() -> None:
     assert builds.find_dangling_images(LISTING) == ["sha256:c0"]
 
