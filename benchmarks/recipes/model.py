@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 HOST_SPEEDUP = 2.5
-"""How much faster a core of a GPU server is assumed to be than the 2 GHz core that recorded the results."""
+"""How much faster a core of a GPU server is assumed to be than the core that recorded the results."""
 MIN_KERNEL_SECONDS = 2e-6
 
 
