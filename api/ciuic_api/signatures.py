@@ -403,9 +403,11 @@ SHARED_MEMORY_FULL = Signature(
         "Enlarge it. In a pod, its limit is memory.shm if that is set, and otherwise limits.memory in spec.resources.",
         "请将其调大。在 Pod 中，若设置了 memory.shm 则以它为上限，否则以 spec.resources 中的 limits.memory 为上限。",
     ),
-    pattern=r"unable to write to file </torch_|out of shared memory|insufficient shared memory"
+    pattern=r"unable to write to file </torch_|unable to allocate shared memory\(shm\).*No space left"
+    r"|out of shared memory|insufficient shared memory"
     r"|(?:failed to extend|while creating shared memory segment) /dev/shm/",
-    symptom="`unable to write to file </torch_...>`, `failed to extend /dev/shm/nccl-...`",
+    symptom="`unable to allocate shared memory(shm) for file ...: No space left on device`,"
+    " `unable to write to file </torch_...>`, `failed to extend /dev/shm/nccl-...`",
 )
 GPU_OUT_OF_MEMORY = Signature(
     "GpuOutOfMemory",

@@ -26,7 +26,7 @@ replicaCount: 1
 # Limits the operator and its permissions to these namespaces, which must exist. Default: all namespaces.
 watchNamespaces: []
 
-# Jobs in these namespaces get no pods unless they or their class name a Kueue queue. See docs/jobs/scheduling.md.
+# Jobs in these namespaces (exact names) get no pods unless they or their class name a Kueue queue. See docs/jobs/scheduling.md.
 requireQueueIn: []
 
 # These policies need a network plugin that enforces NetworkPolicy. See docs/cluster/operations.md.

@@ -56,6 +56,14 @@ def test_any_edit_is_tried_at_once() -> None:
     assert len(cluster.pods) == 2 and cluster.admissions == 2, "0 keeps the pods for debugging"
 
 
+def test_restart_request_is_tried_at_once() -> None:
+    cluster = make_cluster(None, image_unavailable=True)
+    wait_until(cluster, lambda: cluster.status.release is not None and not cluster.pods)
+    cluster.restart_request = "now"
+    advance_clock(cluster, 5)
+    assert len(cluster.pods) == 2
+
+
 def test_long_pull_and_wait_for_nodes_release_nothing() -> None:
     for cluster in (make_cluster(pull_seconds=1000), make_cluster(failed_nodes={"node1"})):
         cluster.store.up = False

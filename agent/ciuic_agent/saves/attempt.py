@@ -479,7 +479,9 @@ class Attempt:
         if self._later_saves[0] != part.token:
             planned = [record.save.later_saves for record in processes.observations if record.save is not None]
             count = max((number for number in planned if number is not None), default=1)
-            self._later_saves = part.token, check_later_saves(part, count, self._disk.measure_room_before_eviction())
+            findings = check_later_saves(part, count, *self._disk.measure_room_before_eviction())
+            # New numbers would make a new warning, with another alert.
+            self._later_saves = part.token, findings and (self._later_saves[1] or findings)
         return self._later_saves[1]
 
     def list_unprotected(self) -> list[str]:
@@ -541,20 +543,24 @@ class Attempt:
         return findings
 
 
-def check_later_saves(part: CheckpointPart, count: int, room_bytes: int) -> list[Finding]:
-    """Return a warning if `count` more saves of the size of this one need more than `room_bytes`."""
+def check_later_saves(part: CheckpointPart, count: int, room_bytes: int, has_limit: bool) -> list[Finding]:
+    """Return a warning if `count` more saves of the size of this one need more than `room_bytes`.
+
+    With `has_limit`, a limit of the pod decides the room, and not the node's disk.
+    """
     save_bytes = sum(entry.version.size_bytes for entry in part.files.values() if entry.role is FileRole.SAVE)
     if room_bytes < 0 or count * save_bytes <= room_bytes:  # A disk that is already too full has its own warning.
         return []
     expected = "its next save" if count == 1 else f"{count} more saves"
+    place = "the pod's storage limit" if has_limit else "the node's disk"
     cause = (
-        f"The pod will be evicted for lack of disk space. The script is going to write {expected} of"
-        f" {format_bytes(save_bytes)} to {part.root}, but the node's disk has room for {room_bytes // save_bytes}"
-        f" ({format_bytes(room_bytes)})."
+        f"The script is going to write {expected} of {format_bytes(save_bytes)} to {part.root}, but {place} has room"
+        f" for {room_bytes // save_bytes} ({format_bytes(room_bytes)}). The pod would then be evicted."
     )
+    more_room = "raise its sizeLimit or limits.ephemeral-storage" if has_limit else "use nodes with a larger disk"
     remedy = (
-        "Keep fewer saves (save_total_limit in the Hugging Face Trainer), mount a volume at that directory, or use"
-        " nodes with a larger disk."
+        "Keep fewer saves (save_total_limit in the Hugging Face Trainer), put that directory on a persistent volume, or"
+        f" {more_room}."
     )
     return [Finding(cause, remedy)]
 

@@ -465,10 +465,12 @@ class Disk:
             self._used_bytes = sum(sizes.values())
         return min(free_bytes, limits[mount] - self._used_bytes)
 
-    def measure_room_before_eviction(self) -> int:
-        """Return how many bytes can be written before the kubelet evicts the pod, with its default threshold."""
+    def measure_room_before_eviction(self) -> tuple[int, bool]:
+        """Return the bytes that can be written before the kubelet evicts the pod, and whether its own limit decides."""
         usage = shutil.disk_usage(self.base)
-        return min(self.measure_free_bytes(is_exact=True), usage.free - int(EVICTION_FREE_FRACTION * usage.total))
+        node_bytes = usage.free - int(EVICTION_FREE_FRACTION * usage.total)
+        own_bytes = self.measure_free_bytes(is_exact=True)
+        return min(own_bytes, node_bytes), own_bytes < node_bytes
 
     def has_room(self, copy_bytes: int, save_bytes: int) -> bool:
         """Return whether the script could still save twice after a copy. It may write a save before it deletes one."""

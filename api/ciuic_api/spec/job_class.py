@@ -278,6 +278,9 @@ def apply_class(job: Mapping[str, Any]) -> Json:
     for block in MERGED_BLOCKS:
         if block in settings:
             spec[block] = settings[block] | without_nulls(spec.get(block) or {})
+    class_mode = settings.get("network", {}).get("rdma", {}).get("mode")
+    if spec.get("nodes") == 1 and class_mode and not (job["spec"].get("network") or {}).get("rdma"):
+        del spec["network"]["rdma"]  # One pod needs no adapter, and would take them from other jobs.
     if "checkpoint" in settings:
         spec["checkpoint"] = _merge_store(settings["checkpoint"], without_nulls(spec.get("checkpoint") or {}))
     if spec.get("command") and "packageIndex" in settings and not spec.get("packageIndex"):

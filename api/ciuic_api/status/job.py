@@ -646,6 +646,11 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """The state, admission, checkpoint health and resume, for `kubectl wait`. See docs/reference/reasons.md."""
 
     @property
+    def retry_time(self) -> str | None:
+        """When a job that has released its pods asks for new ones, in RFC 3339 format. None for any other job."""
+        return self.release.retry_time if self.release else None
+
+    @property
     def last_failure(self) -> Failure | None:
         return self.failure_history[-1] if self.failure_history else None
 

@@ -33,7 +33,8 @@ def run_doctor(
         out.print(render_section("Installation", ("CHECK", "RESULT", "DETAILS"), [check[:3] for check in checks]))
         for check in checks:
             if check.class_settings:  # A table would wrap and indent it, so that it could not be pasted.
-                print(f"Add this to the DeepSeekJobClass of namespace {cluster.namespace}:\n\n{check.class_settings}")
+                print(f"Add this to a job, or to a DeepSeekJobClass for namespace {cluster.namespace}:\n")
+                print(check.class_settings)
         if name is not None:
             summary = [(status.get("state", ""), status.get("message", ""))]
             for section in (render_section(f"Job {name}", ("STATE", "MESSAGE"), summary), *render_preflight(preflight)):

@@ -185,7 +185,7 @@ def restart_job(
     if new_run or same_run or job.reason == Reason.RUN_HAS_OTHER_SETTINGS:
         _choose_run(cluster, body, new_run=new_run, same_run=same_run)
         return
-    is_retry = job.state == State.FAILED and not is_suspended(body)
+    is_retry = (job.state == State.FAILED or job.retry_time is not None) and not is_suspended(body)
     if not is_retry:
         _check_restartable(cluster, job, needs_ranks=from_step is None)
     if rehearse:

@@ -75,6 +75,8 @@ def render_job(job: JobSummary, now: datetime, options: str = "", *, cropped: bo
     parts: list[RenderableType] = [_render_headline(job, now)]
     if job.problem is not None:
         parts.append(_render_problem(job.problem))
+        if job.retry_time is not None and job.reason != Reason.PODS_RELEASED:
+            parts.append(Text(f"  The job has released its pods, and tries again at {job.retry_time}."))
     else:
         parts.append(_render_message(job))
     details = _render_details(job, now)

@@ -135,6 +135,8 @@ class JobSummary(JobStatus):
         """
         if problem is None and self.failed_starts:
             return None  # No rank has a log yet. The remedy names the container's.
+        if problem is None and self.retry_time is not None:
+            return f"kubectl deepseek restart {self.name} -n {self.namespace}{options}"  # No pod has a log.
         problem = problem or self.problem
         if problem is None:
             return suggest_command(self.reason, self.namespace, self.name, options=options)

@@ -296,7 +296,8 @@ class Observer:
         event = lookup.event
         if event is not None and event.type != "Warning":
             return replace(world, is_pulling_again=event.reason == "Pulling" and lookup.pod_uid == pod.uid)
-        if event is None or now - lookup.first_seen_at >= WARNING_TTL_SECONDS:
+        # The pod's status is about to show an error of its image or container, with a better reason.
+        if event is None or event.reason == "Failed" or now - lookup.first_seen_at >= WARNING_TTL_SECONDS:
             return world
         message = f"{event.reason}: {event.message}"[:MAX_MESSAGE_CHARACTERS]
         return replace(world, startup_warnings={lookup.pod_uid: message})

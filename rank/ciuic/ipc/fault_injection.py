@@ -96,7 +96,10 @@ def _wait_for_handler(file: Path, fault: Chaos) -> None:
     while not _marker_path(file).exists():
         if time.monotonic() > deadline:
             signal_faults = ", ".join(SIGNAL_FAULTS)
-            raise InjectionError(f"{fault} needs a rank that the agent forks; only {signal_faults} work with any rank")
+            raise InjectionError(
+                f"{fault} needs the built-in trainer, or a script with hook.prefork: Enabled; {signal_faults} work with"
+                " any rank"
+            )
         time.sleep(0.05)
 
 

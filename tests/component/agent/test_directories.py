@@ -306,13 +306,16 @@ async def test_first_save_warns_if_a_restore_would_not_fit(job: Job) -> None:
 
 
 async def test_first_save_warns_if_the_later_ones_will_not_fit(job: Job) -> None:
-    def has_warning(report: Report) -> bool:
-        return "5 more saves of 2 MiB" in str(report.checkpoint_use) and "room for 3 " in str(report.checkpoint_use)
+    def has_warning(report: Report | None) -> bool:
+        return "5 more saves of 2 MiB" in str(report) and "storage limit has room for 3 " in str(report)
 
     await job.launch(FRAMEWORK, shared=False, volume_limits={str(job.base / "disk-0"): 9 * 2**20})
     await job.execute("save(10, size=2**20, later_saves=5)")
     await job.server.wait_for_report(0, "the warning", has_warning)
-    await job.execute("save(20, size=2**20, later_saves=1)")
+    await job.execute("save(20, size=2**20, later_saves=4)")
+    await job.wait_for_commit("20.a1")
+    assert has_warning(job.server.newest(0)), "the text stays, so that no second alert is sent"
+    await job.execute("save(30, size=2**20, later_saves=1)")
     await job.server.wait_for_report(0, "its end", lambda report: "evicted" not in str(report.checkpoint_use))
 
 

@@ -139,8 +139,8 @@ async def test_exec_started_rank_supports_only_signal_faults(
     agent = new_agent(command=("sleep", "60"), chaos=True)
     await start_ranks(agent_server, agent)
     assert inject_fault(agent, Chaos.LOOP).stderr == (
-        "cannot inject a fault into rank 0: loop needs a rank that the agent forks;"
-        " only kill, segfault, stop work with any rank\n"
+        "cannot inject a fault into rank 0: loop needs the built-in trainer, or a script with hook.prefork: Enabled;"
+        " kill, segfault, stop work with any rank\n"
     )
     (pid,) = agent.ranks()
     assert inject_fault(agent, Chaos.KILL).stdout == f"process {pid}\n"

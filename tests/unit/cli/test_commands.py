@@ -250,8 +250,12 @@ def test_rehearsal_reports_only_the_next_resume(
     assert result.exit_code == exit_code and text in f"{result.stdout}{result.exception}"
 
 
-def test_restart_retries_a_failed_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    api = FakeApi(responses("running", state="Failed") | {f"PATCH {TINY}": (200, {})})
+RELEASED = {"state": "Pending", "ranksStarted": False, "release": {"count": 1, "generation": 1, "retryTime": "soon"}}
+
+
+@pytest.mark.parametrize("status", [{"state": "Failed"}, RELEASED])
+def test_restart_retries_a_failed_or_released_job(monkeypatch: pytest.MonkeyPatch, status: dict[str, Any]) -> None:
+    api = FakeApi(responses("running", **status) | {f"PATCH {TINY}": (200, {})})
     assert run(monkeypatch, api, "restart", "tiny").stdout.startswith("Retrying job tiny")
     assert list(api.requests[-1][2]["body"]["metadata"]["annotations"]) == ["ciuic.io/restarted-at"]
 

@@ -104,6 +104,13 @@ def test_keys_of_the_class_follow_the_bucket(path: str, has_keys: bool) -> None:
     assert apply_class(edited)["spec"]["checkpoint"] == expected
 
 
+def test_one_node_gets_no_rdma_devices_from_its_class() -> None:
+    network = {"rdma": {"mode": "SharedDevice", "resourceName": "vpc.amazonaws.com/efa", "count": 32}}
+    assert combine({"network": network}, nodes=2)["network"] == network
+    assert combine({"network": network}, nodes=1)["network"] == {}
+    assert combine({"network": network}, nodes=1, network=network)["network"] == network
+
+
 def test_own_volume_overrides_the_shared_memory_size_of_the_class() -> None:
     own = template(volumeMounts=[{"name": "dshm", "mountPath": "/dev/shm"}])
     assert combine({"memory": {"shm": "8Gi"}}, podTemplate=own)["memory"] == {}

@@ -14,7 +14,6 @@ from ciuic_operator.planner.placement.quota import is_admitted, list_quota_holde
 from ciuic_operator.planner.recovery.failure_policy import SPACING_SECONDS, describe_restart, may_release_pods
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 
-from .release import is_released
 from .startup import is_quiesced
 
 MAX_IDLE_SECONDS = 60
@@ -52,7 +51,7 @@ def waits_without_quota(world: World) -> bool:
 
     An admitted job without pods would keep others from its GPUs, and with `blockAdmission` from all queues.
     """
-    if is_released(world.job.status):
+    if world.job.status.retry_time:
         return not list_quota_holders(world)
     remaining_seconds = _get_remaining_seconds(world)
     if not remaining_seconds or world.job.status.last_failure is None or list_quota_holders(world):

@@ -38,7 +38,7 @@ from ciuic_operator.planner.recovery.drain import can_save_checkpoint
 from ciuic_operator.planner.stop import Obstacle, StopResult, assess_checkpoint, is_stopping_for, wait_for_checkpoint
 from ciuic_operator.watchdog.faults import describe_unusable_pod, find_faults
 
-from .release import begin_backoff, is_idle, is_released
+from .release import begin_backoff, is_idle
 
 QUOTA_TIMEOUT_SECONDS = 30.0
 """A job that has never run releases its share of a quota after this time, because no autoscaler will add to a quota."""
@@ -53,7 +53,7 @@ def track_capacity_wait(world: World, plan: Plan) -> Plan:
         if wait is None:
             return plan
         return replace(plan, status=update_status(status, capacity_wait=None))
-    if is_released(status):
+    if status.retry_time:
         return plan
     pods = world.current_pods
     is_unhealthy = _has_unhealthy_pod(world)

@@ -16,7 +16,7 @@ from datetime import timedelta
 from ciuic_api.backoff import add_jitter, backoff_seconds
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import TERMINAL, CapacityWait, JobStatus, Release
+from ciuic_api.status.job import TERMINAL, CapacityWait, Release
 from ciuic_api.status.problems import Problem
 from ciuic_api.status.waits import StopCause, WaitKind
 from ciuic_api.wire.messages import AgentState
@@ -58,7 +58,7 @@ def _is_release_due(world: World, plan: Plan) -> bool:
     status = world.job.status
     timeout_seconds: float = world.job.spec.scheduling.release_after_seconds
     waits_for_person = plan.is_waiting_for(WaitKind.INTERVENTION) and plan.reason not in SCHEDULING_REASONS
-    if not timeout_seconds or not waits_for_person or status.ranks_started or is_released(status) or world.is_attended:
+    if not timeout_seconds or not waits_for_person or status.ranks_started or status.retry_time or world.is_attended:
         return False
     if status.wait is None or status.wait.kind is not WaitKind.INTERVENTION or status.reason in SCHEDULING_REASONS:
         return False
@@ -129,10 +129,6 @@ def begin_backoff(world: World, blocker: Problem | None = None) -> Plan:
 
 
 # Retrying
-
-
-def is_released(status: JobStatus) -> bool:
-    return status.release is not None and status.release.retry_time is not None
 
 
 def wait_for_retry(world: World) -> Plan | None:
