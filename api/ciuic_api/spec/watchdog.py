@@ -121,11 +121,11 @@ class Watchdog(Schema):
     """Rules for the exit codes of ranks. If the ranks run Megatron's training loop, code 16 moves the pod with the
     suspect GPU and code 17 fails the job, unless a rule has that code."""
     on_divergence: DivergenceAction | None = None
-    """The action when a script's weights become NaN, or when skipping steps does not help the built-in trainer. `Warn`
-    lets training continue. `Fail` fails the job. `RollBack` restarts from the last finite checkpoint, and fails the job
-    if that does not help. The built-in trainer defaults to `RollBack`. By default, a script fails if a model still
-    trains with NaN weights after ten minutes, or if its only model ends with them. Other cases, such as a sweep, only
-    cause a warning, as do all cases with `notifyOnly: [All]`."""
+    """The action when a script's weights become NaN or its loss stays NaN or infinite, or when skipping steps does not
+    help the built-in trainer. `Warn` lets training continue. `Fail` fails the job. `RollBack` restarts from the last
+    finite checkpoint, and fails the job if that does not help. The built-in trainer defaults to `RollBack`. By default,
+    a script fails if a model still trains with NaN weights after ten minutes, or if its only model ends with them.
+    Other cases, such as a sweep, only cause a warning, as do all cases with `notifyOnly: [All]`."""
     replace_stragglers: ReplaceStragglers | None = None
     restarts: Restarts = Restarts()
     spares: Annotated[int, bounded(0, 64)] = 0

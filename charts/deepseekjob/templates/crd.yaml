@@ -1940,12 +1940,12 @@ spec:
                           - RestartOnAnotherNode
                   onDivergence:
                     type: string
-                    description: 'The action when a script''s weights become NaN, or when skipping steps does not help the
-                      built-in trainer. `Warn` lets training continue. `Fail` fails the job. `RollBack` restarts from the
-                      last finite checkpoint, and fails the job if that does not help. The built-in trainer defaults to `RollBack`.
-                      By default, a script fails if a model still trains with NaN weights after ten minutes, or if its only
-                      model ends with them. Other cases, such as a sweep, only cause a warning, as do all cases with `notifyOnly:
-                      [All]`.'
+                    description: 'The action when a script''s weights become NaN or its loss stays NaN or infinite, or when
+                      skipping steps does not help the built-in trainer. `Warn` lets training continue. `Fail` fails the job.
+                      `RollBack` restarts from the last finite checkpoint, and fails the job if that does not help. The built-in
+                      trainer defaults to `RollBack`. By default, a script fails if a model still trains with NaN weights
+                      after ten minutes, or if its only model ends with them. Other cases, such as a sweep, only cause a warning,
+                      as do all cases with `notifyOnly: [All]`.'
                     enum:
                     - Warn
                     - Fail

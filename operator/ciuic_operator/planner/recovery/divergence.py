@@ -68,7 +68,7 @@ def find_rollback_request(world: World) -> Rollback | None:
     if action is None:
         must_stop = observed.is_fatal and world.job.restarts_on(Detector.ALL) and world.local_command is None
     else:
-        must_stop = observed.has_nan_weights and action is not DivergenceAction.WARN
+        must_stop = bool(observed.cause) and action is not DivergenceAction.WARN
     if must_stop:
         return Rollback(_describe(world, observed), observed.finite_step)
     for report in world.attempt_reports:

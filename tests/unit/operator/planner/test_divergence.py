@@ -51,14 +51,17 @@ def get_warning(plan: Plan) -> str:
         (NAN, {"onDivergence": "RollBack"}, Reason.ROLLED_BACK),
         (TOLERATED, {}, Reason.TRAINING),
         (TOLERATED, {"onDivergence": "Fail"}, Reason.DIVERGED),
-        (BAD_LOSS, {"onDivergence": "Fail"}, Reason.TRAINING),
+        (BAD_LOSS, {}, Reason.TRAINING),
+        (BAD_LOSS, {"onDivergence": "Fail"}, Reason.DIVERGED),
+        (BAD_LOSS, {"onDivergence": "RollBack"}, Reason.ROLLED_BACK),
     ],
 )
 def test_action_follows_the_evidence_and_the_setting(evidence: Divergence, watchdog: Any, reason: Reason) -> None:
     plan = decide(observe(evidence), **watchdog)
     assert plan.reason is reason
     assert "The last finite checkpoint is at step 40." in get_warning(plan)
-    assert plan.status.rollback == (None if reason is Reason.TRAINING else PendingRollback(to_step=45))
+    to_step = 54 if evidence is BAD_LOSS else 45
+    assert plan.status.rollback == (None if reason is Reason.TRAINING else PendingRollback(to_step=to_step))
     assert plan.status.rollbacks == (reason is Reason.ROLLED_BACK)
     if reason is not Reason.ROLLED_BACK:
         assert {directive.keep.pins.finite_step for directive in plan.directives.values()} == {
