@@ -48,7 +48,9 @@ def test_unnamed_command_is_a_new_run_that_its_generated_name_continues(hints: l
 
 def test_old_unnamed_runs_are_deleted_unless_they_can_continue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_module, "KEPT_UNNAMED_RUNS", 1)
-    kept = [start(leaves=SAVED), start(leaves=TRAINED, resume_args="--resume"), start(leaves=COMPLETE, name="job")]
+    # The newest unfinished run of the same command is always kept, so these have other commands.
+    kept = [start("python a.py", leaves=SAVED), start("python b.py", leaves=TRAINED, resume_args="--resume")]
+    kept.append(start(leaves=COMPLETE, name="job"))
     kept.append(start(leaves=COMPLETE, store="s3://bucket"))
     os.utime(start(leaves=SAVED | COMPLETE).directory.path / "job.json", (0, 0))
     kept += [start(leaves=COMPLETE), start()]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import JobStatus
+from ciuic_api.status.job import JobStatus, PendingRollback
 from ciuic_api.wire.messages import Listener, Report, RestoreFailure, SaveReport, StopSave
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
@@ -67,6 +67,12 @@ def test_new_pod_restores_from_its_peer_on_the_newest_complete_own_save() -> Non
         assert restore is not None and directive.token
         assert (restore.checkpoint, restore.is_automatic, restore.base) == (AUTOMATIC, True, OWN)
         assert directive.listeners[1] == peer
+
+
+def test_rollback_builds_on_no_own_save_that_is_newer_than_its_target() -> None:
+    script = Script(restarting(rollback=PendingRollback(to_step=AUTOMATIC.step)))
+    restore = script.start(manifests=(checkpoint(20), OWN)).directives[PODS[0].uid].restore
+    assert restore is not None and (restore.checkpoint, restore.base) == (AUTOMATIC, OWN)
 
 
 def test_damaged_automatic_save_in_the_store_does_not_fail_a_job_without_own_saves() -> None:
