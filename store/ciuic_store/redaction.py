@@ -28,6 +28,7 @@ REPORT_TEXT_FIELDS = frozenset(
         "settings",
         "omitted_example",
         "unprotected_save",
+        "other_training",
         "directory",
         "source_line",
         "out_of_memory",

@@ -100,7 +100,7 @@ def compute_headroom(
                 resource="node", free_fraction=free_fraction, threshold=MIN_NODE_FREE_FRACTION, message=message
             )
         elif volume.free_bytes < SUFFICIENT_BYTES:
-            remedy = "free space or enlarge the volume"
+            remedy = "free or add space there"
             if volume.path == "/dev/shm" and shm_limit is not None:
                 remedy = shm_limit.remedy
             message = f"has {free} left in {volume.path}; {remedy}"

@@ -203,6 +203,7 @@ class Attempt:
         own = self._own
         loaded = self._loaded
         resume = self._resume
+        saves = self._disk.journal.saves
         return Briefing(
             config.job_uid,
             automatic_resume=self.restore.directive.automatic_resume,
@@ -213,6 +214,7 @@ class Attempt:
             stages=loaded.stages if loaded else (),
             digests=resume.digests if resume else (),
             saved_steps=resume.saved_steps if resume else {},
+            earlier_saves=tuple(path for path, save in saves.items() if save.kind is SaveKind.FRAMEWORK),
             remote_files=tuple(self.ranges.files) if self.ranges else (),
             automatic_directory=loaded.root if loaded and loaded.part.is_automatic else None,
             workspace=config.working_directory or "",
@@ -460,6 +462,7 @@ class Attempt:
             adapter=latest.stages[-1].framework if latest.is_resumable else "",
             has_training_ended=bool(latest.stages) and not latest.stage_is_running,
             has_ignored_checkpoint=any(record.has_ignored_checkpoint for record in processes.observations),
+            other_training=max((record.other_training for record in processes.observations), default=""),
             unprotected_save=self._unprotected_saves.find_abandoned(
                 processes.observations,
                 watcher.activity.steps,

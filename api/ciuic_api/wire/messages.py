@@ -513,6 +513,8 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """Whether an adapter has seen that stage finish."""
     has_ignored_checkpoint: bool = False
     """Whether the hook has ended the script because of `Directive.must_resume`."""
+    other_training: Sentence = ""
+    """Says how a training that has begun in the place of the unfinished, restored one differs from it."""
     unprotected_save: Sentence = ""
     """The path of a save that the script has left on the pod's own disk, outside all directories that are stored."""
     has_no_outputs: bool = False

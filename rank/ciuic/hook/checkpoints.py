@@ -108,6 +108,8 @@ class CheckpointEvents:
         self._refusal: CauseAndRemedy | None = None
         """The cause and the remedy if the running stage was not given the progress that an earlier attempt had
         saved."""
+        self._displaced: TrainingStage | None = None
+        """The unfinished stage in whose place the running one is about to train."""
         self.resume_obstacle: CauseAndRemedy | None = None
         """The cause and the remedy if no checkpoint of the running stage will be loaded for it."""
         self._step_at_last_save = 0
@@ -240,6 +242,14 @@ class CheckpointEvents:
             checkpoint = None if self._refusal else previous.checkpoint
         elif is_trial and self._briefing.stages:  # The progress of the earlier trials is lost.
             self._refusal = self.resume_obstacle
+        self._displaced = new.find_displaced_stage() if self.resume_obstacle is None else None
+        if self._displaced is not None and resolved != self._displaced.directory:
+            if isinstance(requested, (str, os.PathLike)) and _is_below(
+                _resolve(requested), self._list_displaced_paths()
+            ):
+                self._displaced = None  # The script continues that training in a new directory.
+            else:
+                self._report_other_training(new.stage)  # The agent has not seen the other directory yet.
         if checkpoint is not None and can_change_directory:
             new.return_to_directory()
 
@@ -426,9 +436,28 @@ class CheckpointEvents:
             self._add_finding(Finding(*self._refusal, affects_resume=True))
             if self.resume_obstacle is None:  # A search or a sweep is meant to begin new trainings.
                 self._refuse_to_start_over()
+        if self._stage is not None and not has_resumed:
+            self._report_other_training(self._stage)
         first_steps = self._observations.first_steps
         if self.stage_identity not in first_steps and len(first_steps) < MAX_ENTRIES:
             self._update(first_steps={**first_steps, self.stage_identity: job_step})
+
+    def _list_displaced_paths(self) -> list[str]:
+        assert self._displaced is not None
+        return [path for path in (self._displaced.directory, self._displaced.checkpoint) if path]
+
+    def _report_other_training(self, stage: TrainingStage) -> None:
+        """End a training that begins in the place of the unfinished one. Where that is not allowed, warn about it."""
+        displaced = self._displaced
+        if displaced is None:
+            return
+        self._displaced = None
+        cause = training_stages.describe_other_training(displaced, stage)
+        self._update(other_training=cause)
+        self._refuse_to_start_over()
+        remedy = "It starts over. To let it continue, give each start the same output directory and settings."
+        self._add_finding(Finding(cause, remedy, affects_resume=True))
+        self._update(marks=self._add_marks(f"abandoned/{displaced.identity}"))
 
     @guarded
     def rule_out_resume(self) -> None:
@@ -446,7 +475,6 @@ class CheckpointEvents:
             return
         self._update(has_ignored_checkpoint=True)
         self._wait_for_report()
-        log(f"ending the script before it trains, because it has not loaded checkpoint {self._briefing.step}")
         with suppress(Exception):
             sys.stdout.flush()
         os._exit(1)  # The script could catch an exception, and save.
@@ -597,6 +625,16 @@ class CheckpointEvents:
         if self._has_unsecured_save:
             self._wait_for_agent(SAVE_TIMEOUT_SECONDS)
             self._has_unsecured_save = False
+
+    @property
+    def has_unwatched_saves(self) -> bool:
+        """Whether a plain loop on one machine saves without any directory that the agent watches."""
+        is_on_machine = "/" in self._briefing.persistent_paths
+        return is_on_machine and not self.has_stage and not self._list_watched_directories()
+
+    def is_earlier_save(self, path: PathLike) -> bool:
+        """Return whether an earlier attempt of this run has saved a checkpoint at a path."""
+        return _resolve(path) in self._briefing.earlier_saves
 
     @property
     def last_save(self) -> Save | None:

@@ -147,7 +147,8 @@ class ExitRecorder:
         """Record what this process does for the job, and watch for its end."""
         if self._stream is None:
             is_background = signal.getsignal(signal.SIGINT) == signal.SIG_IGN  # A shell does this for `command &`.
-            self._program = Program(started_at=time.monotonic(), is_background=is_background)
+            effect = shell_scripts.read_shell_effect() or processes.ShellEffect.PASSES_ON
+            self._program = Program(started_at=time.monotonic(), is_background=is_background, shell_effect=effect)
             self._watch_exit()
         program = replace(self._program, role=role, local_rank=local_rank)
         processes.publish(self._directory, program=program, is_tolerated=bool(shell_scripts.is_failure_tolerated()))

@@ -10,13 +10,15 @@ import fnmatch
 import functools
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.ipc.files import read_file
 from ciuic.ipc.launchers import MPI_LAUNCHER
+from ciuic.ipc.processes import ShellEffect
 from ciuic.system import procfs
 
 from . import frameworks
@@ -43,6 +45,12 @@ class _Command:
     words: tuple[str, ...]
     is_tolerated: bool = False
     is_repeated: bool = False
+    is_piped: bool = False
+    """Whether its output goes into a pipe, whose last command gives the result."""
+    is_chained: bool = False
+    """Whether `&&`, `||` or `&` follows its pipeline, so that `set -e` does not apply."""
+    is_followed: bool = False
+    """Whether a later line of the script runs after it."""
 
     @property
     def is_exit(self) -> bool:
@@ -63,7 +71,7 @@ def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Com
     """
     commands: list[_Command] = []
     words: list[str] = []
-    list_start = previous_start = 0
+    list_start = previous_start = pipeline_start = branch_start = 0
     checked: list[range] = []  # The commands before each `||`. Those after them handle their failure.
     for token in tokens:
         if token == "{" and len(words) == 2 and words[0] == "function":
@@ -74,9 +82,19 @@ def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Com
         if not is_keyword and token not in ("||", "&&", "|", "|&", ";", "&", "\n", "(", ")"):
             words.append(re.sub(r"""['"\\]""", "", token))
             continue
+        if (words or token in _BLOCK_ENDS) and list_start == len(commands):
+            _mark(commands, range(max(branch_start, previous_start), list_start), is_followed=True)
         if words and len(commands) < MAX_COMMANDS:
             commands += functions.get(words[0], [_Command(tuple(words))])
         words = []
+        if token in ("|", "|&"):
+            _mark(commands, range(pipeline_start, len(commands)), is_piped=True)
+        elif token in ("&&", "||", "&"):
+            _mark(commands, range(pipeline_start, len(commands)), is_chained=True)
+        if token in ("&&", "||", *_LIST_ENDS):
+            pipeline_start = len(commands)
+        if token in ("else", "elif"):
+            branch_start = len(commands)
         if token in _BLOCK_ENDS:
             block = _parse_block(tokens, _BLOCK_ENDS[token], functions)
             if _BLOCK_ENDS[token] == "done":
@@ -103,8 +121,12 @@ def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Com
 def _mark_tolerated(commands: list[_Command], checked: range) -> None:
     """Mark the commands whose result is checked, unless the commands that handle it may end the script."""
     if not any(command.is_exit for command in commands[checked.stop :]):
-        for index in checked:
-            commands[index] = replace(commands[index], is_tolerated=True)
+        _mark(commands, checked, is_tolerated=True)
+
+
+def _mark(commands: list[_Command], indexes: range, **flags: Any) -> None:
+    for index in indexes:
+        commands[index] = replace(commands[index], **flags)
 
 
 def _measure_match(command: _Command, arguments: list[str]) -> int:
@@ -136,6 +158,43 @@ def is_tolerated(script: str, arguments: list[str]) -> bool:
     matches = [(_measure_match(command, arguments), command.is_tolerated) for command in _parse_script(script + "\n")]
     length, tolerates = max(matches, default=(-1, False))
     return length >= 0 and tolerates
+
+
+def find_shell_effect(scripts: Mapping[str, list[str]]) -> ShellEffect:
+    """Return what the scripts above a process do with its failure. Each has the arguments of the child that it runs."""
+    is_passed_on = is_last = True
+    for script, arguments in scripts.items():
+        commands = _parse_script(script + "\n")
+        lengths = [_measure_match(command, arguments) for command in commands]
+        if max(lengths, default=-1) < 0:
+            return ShellEffect.MAY_HIDE
+        index = lengths.index(max(lengths))
+        command = commands[index]
+        is_passed_on &= _passes_failure_on(command, commands[:index], commands[index + 1 :], script)
+        is_last &= not (command.is_followed or command.is_chained or command.is_repeated or command.is_tolerated)
+    if is_passed_on:
+        return ShellEffect.PASSES_ON
+    return ShellEffect.ONLY_PIPE_HIDES if is_last else ShellEffect.MAY_HIDE
+
+
+def _passes_failure_on(command: _Command, earlier: list[_Command], later: list[_Command], script: str) -> bool:
+    """Return whether a script exits with an error if one of its commands fails."""
+    settings = [" ".join(other.words) for other in earlier if other.words[0] == "set"]
+    options = " ".join([*settings, *re.findall(r"\A#!.*", script)])
+    later_words = " ".join(word for other in later for word in other.words)
+    if "PIPESTATUS" in later_words:
+        return True
+    if command.is_tolerated or (command.is_piped and "pipefail" not in options):
+        return False
+    exits_on_error = bool(re.search(r" -[a-z]*e|-o errexit", options)) and not command.is_chained
+    is_final = command.words[0] == "exec" or not (command.is_followed or command.is_repeated)
+    return exits_on_error or is_final or "$?" in later_words or any(other.is_exit for other in later)
+
+
+@functools.cache
+@guarded
+def read_shell_effect() -> ShellEffect:
+    return find_shell_effect(_list_scripts())
 
 
 def _read_arguments(pid: int) -> list[str]:

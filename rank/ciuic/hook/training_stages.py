@@ -7,8 +7,10 @@ checkpoint, and hands them back in the `Briefing`. A stage that finds its identi
 Three kinds of records complete the picture:
 
 - The attempt's directory lists the stages that each rank has finished, because a command may run several programs.
-- The attempt's directory also marks a restored stage whose checkpoint another stage has overwritten.
-- The agent keeps marks beyond the attempt. They say that a stage has `finished`, or was `repeated` by a twin.
+- The attempt's directory also marks each restored stage that has recurred, or whose checkpoint another stage has
+  overwritten.
+- The agent keeps marks beyond the attempt. They say that a stage has `finished`, was `repeated` by a twin, or was
+  `abandoned` for another training.
 
 All ranks reach the same decision without communicating, because they have the same briefing.
 """
@@ -112,6 +114,22 @@ class NewStage:
             return
         self._has_twin = self._has_twin or f"repeated/{previous.identity}" in briefing.marks
         self.stage = replace(self.stage, identity=previous.identity, offset=previous.offset)
+        _get_marker("recurred", previous).touch()
+
+    def find_displaced_stage(self) -> TrainingStage | None:
+        """Return the unfinished, restored stage in whose place this new one would train.
+
+        While an earlier stage has yet to recur, this one may stand for it, as a smoke test in a temporary directory or
+        a trial with new random values does.
+        """
+        marks = self._briefing.marks
+        restored = [stage for stage in self._briefing.stages if f"abandoned/{stage.identity}" not in marks]
+        if self.previous is not None or not restored:
+            return None
+        *earlier, last = restored
+        if last.checkpoint is None or f"finished/{last.identity}" in marks or _get_marker("recurred", last).exists():
+            return None
+        return last if all(_get_marker("recurred", stage).exists() for stage in earlier) else None
 
     def return_to_directory(self) -> None:
         """Continue in the previous stage's directory, if only a timestamp or a generated name is new."""
@@ -169,6 +187,13 @@ class NewStage:
         return None
 
 
+def describe_other_training(displaced: TrainingStage, stage: TrainingStage) -> str:
+    """Return the sentence that says how a new stage differs from the unfinished one."""
+    if stage.directory == displaced.directory:
+        return f"The script now trains with other settings than the unfinished training in {displaced.directory}."
+    return f"The script now trains in {stage.directory}, but the unfinished training is in {displaced.directory}."
+
+
 def _describe_origin(briefing: Briefing) -> str:
     variables = (os.environ.get(name, "") for name in ("WORLD_SIZE", records.DIRECTORY_ENV))
     return "/".join((briefing.job_uid, str(briefing.program_checksum), *variables))
@@ -192,7 +217,11 @@ def get_stages_file() -> Path:
 
 def get_replaced_marker(stage: TrainingStage) -> Path:
     """Return the file that exists once another stage of this attempt has saved at the path of a stage's checkpoint."""
-    return get_attempt_dir() / f"replaced-{zlib.crc32(stage.identity.encode())}"
+    return _get_marker("replaced", stage)
+
+
+def _get_marker(kind: str, stage: TrainingStage) -> Path:
+    return get_attempt_dir() / f"{kind}-{zlib.crc32(stage.identity.encode())}"
 
 
 def read_local_rank() -> int | None:

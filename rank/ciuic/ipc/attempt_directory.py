@@ -84,6 +84,8 @@ class Fact(enum.Enum):
     """The agent has yet to fetch the large files in `Briefing.pending_directories`."""
     NEEDS_OWN_SAVE = "needs-own-save"
     """A process is waiting for those."""
+    SAVED_AFTER_RESUME = "saved-after-resume"
+    """A process has loaded an unwatched save of an earlier attempt, has taken steps, and has saved again."""
     STOPPING = "stopping"
     """The agent is waiting for the workers to stop gracefully."""
     KEEPS_PARENTS = "keeps-parents"

@@ -167,6 +167,8 @@ class Observations:
     """Whether the latest stage would be given its checkpoint after a restart."""
     has_ignored_checkpoint: bool = False
     """Whether the process has been ended because of `Briefing.must_resume`."""
+    other_training: str = ""
+    """Says how a training that has begun in the place of the unfinished, restored one differs from it."""
     reports_saves: bool = False
     """Whether an adapter reports each save of the running stage, so that no other change of files is a save."""
     directories: tuple[str, ...] = ()
@@ -180,7 +182,7 @@ class Observations:
     background_step: int | None = None
     """The step at which the oldest open checkpoint began, if threads write all of them while training goes on."""
     marks: tuple[str, ...] = ()
-    """Facts about stages that later attempts need: `finished/<identity>`, or `repeated/<identity>` after a twin."""
+    """Facts about stages that later attempts need: `finished/`, `repeated/` or `abandoned/` with an identity."""
     save: Save | None = None
     """The save that finished last."""
     digest: Digest | None = None
@@ -221,6 +223,8 @@ class Briefing:
     """The step of the restored checkpoint."""
     saved_steps: dict[str, int] = field(default_factory=dict)
     """The step of the checkpoint with which each file in the directory was saved. The script may load an older one."""
+    earlier_saves: tuple[str, ...] = ()
+    """The checkpoints of a framework that this run has written or restored. Others in the directory are not its own."""
     digests: tuple[Digest, ...] = ()
     pending_directories: tuple[str, ...] = ()
     """The script's own checkpoints whose large files arrive in the background."""

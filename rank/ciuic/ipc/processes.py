@@ -48,6 +48,16 @@ class ProcessRole(enum.IntEnum):
     LAUNCHER = 4
 
 
+class ShellEffect(enum.IntEnum):
+    """What the shell scripts above a process do with its failure, as far as their text shows."""
+
+    PASSES_ON = 0
+    ONLY_PIPE_HIDES = 1
+    """They end with the process, but a pipe such as `| tee` replaces its exit code."""
+    MAY_HIDE = 2
+    """They handle the failure, or run further lines."""
+
+
 @dataclass(frozen=True)
 class Program:
     """The facts that decide what the exit of a process means."""
@@ -56,6 +66,7 @@ class Program:
     local_rank: int = 0
     started_at: float = 0.0
     is_background: bool = False
+    shell_effect: ShellEffect = ShellEffect.PASSES_ON
 
 
 class Evidence(enum.IntEnum):

@@ -119,6 +119,38 @@ def test_stage_resumes_when_the_finished_one_is_skipped(script: Script) -> None:
     assert script.train("out", 2) == ("out", 20)
 
 
+@pytest.mark.parametrize(
+    ("directory", "setting", "difference"), [("exp2", 0, "exp2, but"), ("exp1", 1, "other settings")]
+)
+def test_other_training_is_reported_at_every_restart(
+    script: Script, directory: str, setting: int, difference: str
+) -> None:
+    script.train("exp1", finishes=False)
+    script.restart()
+    script.train(directory, setting, finishes=False)
+    assert difference in script.read()["other_training"] and "exp1" in script.read()["other_training"]
+    script.restart()
+    script.train("exp3", finishes=False)
+    assert "exp3" in script.read()["other_training"], "the abandoned stage need not recur"
+
+
+@pytest.mark.parametrize(
+    "stages",
+    [
+        ["smoke-2", "main"],  # The smoke test has a new temporary directory.
+        ["smoke-1", "main", "later"],
+        ["main", "later"],
+    ],
+)
+def test_stages_around_the_unfinished_one_are_no_other_training(script: Script, stages: list[str]) -> None:
+    script.train("smoke-1")
+    script.train("main", finishes=False)
+    script.restart()
+    for directory in stages:
+        script.train(directory, finishes=directory != "main")  # The script tolerates a failure of this one.
+    assert not script.read()["other_training"]
+
+
 def test_stage_keeps_its_identity_in_a_moved_project(script: Script) -> None:
     script.restart(project=str(script.base / "old"))
     script.train("old/out", finishes=False)

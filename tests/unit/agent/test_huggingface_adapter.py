@@ -56,6 +56,18 @@ def test_later_saves_follow_the_schedule_and_the_limit(
     assert huggingface._count_later_saves(trainer, newest) == expected
 
 
+def test_only_a_checkpoint_of_another_run_is_foreign(events: MagicMock, tmp_path: Path) -> None:
+    events.is_earlier_save.side_effect = lambda path: path.name == "checkpoint-2"
+    session = huggingface._Session()
+    trainer = make_trainer()
+    trainer.args.output_dir = str(tmp_path)
+    (tmp_path / "checkpoint-2").mkdir()
+    session._save_checkpoint(lambda _: (tmp_path / "checkpoint-4").mkdir(), trainer)
+    assert not session.has_foreign_checkpoint(str(tmp_path))
+    (tmp_path / "checkpoint-113").mkdir()
+    assert session.has_foreign_checkpoint(str(tmp_path))
+
+
 def test_save_of_an_override_is_reported_once_and_needs_no_callback(events: MagicMock) -> None:
     session = huggingface._Session()
     trainer = make_trainer(should_save=False)

@@ -42,7 +42,7 @@ def test_warnings_include_the_value_and_a_remedy() -> None:
         "was stalled waiting for memory for 30% of the last minute; raise limits.memory in spec.resources",
         "has 11 GiB of 100 GiB left on its node's disk, and by default pods are evicted below 10%; free disk space",
         "has 10.24 MiB of 1 GiB left in /dev/shm; raise or remove memory.shm",
-        "has 4 GiB of 100 GiB left in /out; free space or enlarge the volume",
+        "has 4 GiB of 100 GiB left in /out; free or add space there",
     )
 
 

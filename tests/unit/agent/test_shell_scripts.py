@@ -4,6 +4,7 @@ import pytest
 
 import ciuic.hook.adapters  # noqa: F401 - the adapters declare their frameworks
 from ciuic.hook import shell_scripts
+from ciuic.ipc.processes import ShellEffect
 
 PROCESS = ["/usr/bin/python3", "/usr/bin/torchrun", "train.py", "--lr", "0.1"]
 
@@ -83,3 +84,52 @@ def test_launchers_and_changing_values_are_found(
 def test_several_programs_are_recognized(script: str, expected: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shell_scripts, "_list_scripts", lambda: {script: PROCESS})
     assert shell_scripts.has_several_programs() is expected
+
+
+PASSING = [
+    "cd src\nRUN",
+    "set -ex\nRUN\necho done",
+    "#!/bin/bash -e\nRUN\necho done",
+    "set -euo pipefail\nRUN | tee log\necho done",
+    "RUN && echo done",
+    "exec RUN\necho never",
+    "RUN || exit 1\necho done",
+    "RUN\ncode=$?\nrm lock\nexit $code",
+    "RUN | tee log\nexit ${PIPESTATUS[0]}",
+    "if [ $N = 1 ]; then\n  RUN\nelse\n  torchrun other.py\nfi\n",
+]
+ONLY_PIPED = [
+    "RUN 2>&1 | tee train.log",
+    "set -e\npython prepare.py\nRUN |& tee -a log | grep loss\n\n# 完成\n",
+    "train() {\n  RUN\n}\ntrain | tee log",
+    "{ echo start; RUN; } 2>&1 | tee log",
+    "if [ $N = 1 ]; then\n  RUN | tee log\nelse\n  torchrun other.py | tee log\nfi",
+]
+HIDING = [
+    "RUN\necho done",
+    "set -e\nRUN | tee log\nrm -r out",
+    "RUN | tee log && ./upload.sh",
+    "set -eo pipefail\nRUN | tee log || true",
+    "if RUN | tee log; then echo done; fi",
+    "if true; then RUN | tee log; fi\nrm -r out",
+    "{ RUN; rm -r out; } | tee log",
+    "for seed in 1 2; do RUN | tee log; done",
+    "set -e\nRUN &\nwait",
+    "./another-script.sh",
+]
+
+
+@pytest.mark.parametrize(
+    ("script", "effect"),
+    [(script, ShellEffect.PASSES_ON) for script in PASSING]
+    + [(script, ShellEffect.ONLY_PIPE_HIDES) for script in ONLY_PIPED]
+    + [(script, ShellEffect.MAY_HIDE) for script in HIDING],
+)
+def test_effect_of_a_script_on_a_failure(script: str, effect: ShellEffect) -> None:
+    assert shell_scripts.find_shell_effect({script.replace("RUN", "torchrun train.py --lr 0.1"): PROCESS}) is effect
+
+
+def test_line_after_a_piped_inner_script_may_have_run() -> None:
+    inner = {"torchrun train.py --lr 0.1 | tee log": PROCESS}
+    for outer, effect in (("bash run.sh", "ONLY_PIPE_HIDES"), ("set -e; bash run.sh; rm -r out", "MAY_HIDE")):
+        assert shell_scripts.find_shell_effect(inner | {outer: ["bash", "run.sh"]}).name == effect

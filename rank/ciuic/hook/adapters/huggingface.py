@@ -89,6 +89,7 @@ class _Session:
         self.is_resumed = False
         self._wrapped_classes: set[type] = set()
         self._is_saving = False
+        self._own_saves: set[Path] = set()
         self._written: tuple[Path, Any] | None = None
         """The path and the Trainer state of a checkpoint that waits for its callbacks."""
         self._loop: _Loop | None = None
@@ -210,6 +211,7 @@ class _Session:
         finally:
             self._is_saving = False
         self._written = path, trainer
+        self._own_saves = {*filter(Path.exists, self._own_saves), path.resolve()}
         if not getattr(getattr(trainer, "control", None), "should_save", False):
             self._finish_save()  # The loop did not ask for this save, so no callback follows.
         return result
@@ -228,6 +230,11 @@ class _Session:
         checkpoints.finish_save(
             path, Scope.RANK, step=step, kept=kept, defect=defect, later_saves=_count_later_saves(trainer, path)
         )
+
+    def has_foreign_checkpoint(self, directory: str) -> bool:
+        """Return whether a directory has a checkpoint that this run has neither written nor restored."""
+        paths = [path.resolve() for path in Path(directory).glob("checkpoint-*")]
+        return any(path not in self._own_saves and not checkpoints.is_earlier_save(path) for path in paths)
 
     # --- Events ---
 
@@ -436,7 +443,11 @@ class _Loop:
         control.should_save = True
         control.should_log = False
         control.should_evaluate = False
-        self._conclude()
+        arguments = self.trainer.args
+        # The limit would delete another run's checkpoints, which the script might never have done.
+        limit = None if self._session.has_foreign_checkpoint(arguments.output_dir) else arguments.save_total_limit
+        with saving.replacing(arguments, save_total_limit=limit):
+            self._conclude()
 
     def _save_automatically(self, directory: Path) -> Path:
         """Run `_save_checkpoint`, which a subclass may extend, with copies of the arguments and the state."""

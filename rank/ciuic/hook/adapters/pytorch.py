@@ -18,7 +18,7 @@ from typing import Any
 
 from ciuic.ipc.checkpoint_directory import Scope
 
-from .. import state_digest
+from .. import state_digest, unwatched_saves
 from ..checkpoints import checkpoints
 from ..divergence import divergence
 from ..heartbeats import heartbeats
@@ -144,7 +144,10 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     if not isinstance(path, (str, os.PathLike)):
         return original(*args, **kwargs)
     with checkpoints.saving(path, Scope.FILES, names_directory=False, content=content):
-        return original(*args, **kwargs)
+        result = original(*args, **kwargs)
+    if checkpoints.has_unwatched_saves:
+        unwatched_saves.note_save(path, heartbeats.step)
+    return result
 
 
 def _is_new_file_of_script(file: object) -> bool:
@@ -168,6 +171,8 @@ def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
     if isinstance(path, (str, os.PathLike)):
         checkpoints.report_load(path)
+        if checkpoints.has_unwatched_saves:
+            unwatched_saves.note_load(path, heartbeats.step)
     return result
 
 
