@@ -609,8 +609,8 @@ OUTPUT_DIRECTORY_IN_USE = Signature(
     Text("The script refuses an output directory that it has used before.", "脚本拒绝使用已有内容的输出目录。"),
     Text(
         "Add the script's option to overwrite or resume, such as --overwrite_output_dir, to the command. A restart does"
-        " not empty a directory on a volume or on your machine.",
-        "请在命令中加上脚本的覆盖或续训选项，例如 --overwrite_output_dir。重启不会清空存储卷或本机上的目录。",
+        " not empty that directory.",
+        "请在命令中加上脚本的覆盖或续训选项，例如 --overwrite_output_dir。重启不会清空该目录。",
     ),
     pattern=r"(?i)(?:output|model|save|log|experiment)[ _]?(?:dir|directory|folder)\b.{0,300}?"
     r"\b(?:already exists|is not empty)",

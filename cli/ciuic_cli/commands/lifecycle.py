@@ -15,6 +15,7 @@ from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_cli.common.console import out, print_hint, print_result
+from ciuic_cli.local.continuation import build_continuation, can_continue
 from ciuic_cli.views.status import RESUME_COLORS
 from deepseekjob import Client, Job
 from deepseekjob.cluster.checkpoints import CheckpointState, list_checkpoints, open_repository
@@ -129,8 +130,10 @@ def _report_stop(job: Job, status: JobSummary) -> None:
         return
     position = f" at step {status.step:,}" if status.step else ""
     print_result(f"Stopped {job.name}{position}. {describe_saved(status)}")
-    resume = "repeat its command" if job.cluster.is_local else job.format_command("resume")
-    print_hint(f"To continue:  {resume}")
+    if not job.cluster.is_local:
+        print_hint(f"To continue:  {job.format_command('resume')}")
+    elif can_continue(body := job.cluster.get_job(job.name)):
+        print_hint(f"To continue:  {build_continuation(body)}")
     print_hint(f"To remove it:  {job.format_command('delete')}")
 
 

@@ -10,6 +10,7 @@ The run's directory decides if it has progress. Otherwise the store does, as on 
 import hashlib
 import json
 import re
+import shlex
 import zlib
 from dataclasses import dataclass
 from pathlib import Path
@@ -110,8 +111,21 @@ def is_disposable(job: Json) -> bool:
     checkpoint = job["spec"]["checkpoint"]
     if job.get("isNamed", True) or "path" in checkpoint:
         return False
-    can_resume = has_checkpoint(read_status(job)) or "resumeArgs" in checkpoint
-    return not (is_unfinished(job) and can_resume)
+    return not can_continue(job)
+
+
+def can_continue(job: Json) -> bool:
+    """Return whether another start would continue an unfinished run, instead of beginning again."""
+    can_resume = has_checkpoint(read_status(job)) or "resumeArgs" in job["spec"]["checkpoint"]
+    return is_unfinished(job) and can_resume
+
+
+def build_continuation(job: Json, *options: str) -> str:
+    """Return the command that continues a run, with further options. A run without a name needs --name for that."""
+    added = [*(() if job.get("isNamed", True) else ("--name", job["metadata"]["name"])), *options]
+    if not job.get("arguments"):
+        return f"repeat its command with {shlex.join(added)}" if added else "repeat its command"
+    return shlex.join(["deepseekjob", "run", *added, *job["arguments"]])
 
 
 def name_stored_run(job: Json, previous: RecordedJob | None) -> Json:

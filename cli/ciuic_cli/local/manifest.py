@@ -7,6 +7,7 @@ import glob
 import os
 import re
 import secrets
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import dropwhile
@@ -76,6 +77,8 @@ class LocalJob:
     is_named: bool
     """Whether an option or a job file has named the run."""
     is_resume_forced: bool
+    arguments: tuple[str, ...] = ()
+    """The arguments of `deepseekjob run` that have described it. They are left out if they may contain a secret."""
 
 
 def build_local_job(task: Task, root: Path) -> LocalJob:
@@ -115,7 +118,8 @@ def build_local_job(task: Task, root: Path) -> LocalJob:
         check_script_takes_arguments(get_command(spec))
     suggest_checkpoint_pattern(spec)
     is_named = bool(task.name or task.resume or task.file)
-    return LocalJob(job, environ, is_attached, is_named=is_named, is_resume_forced=task.resume is not None)
+    arguments = tuple(sys.argv[2:]) if sys.argv[1:2] == ["run"] and not task.secrets else ()
+    return LocalJob(job, environ, is_attached, is_named, is_resume_forced=task.resume is not None, arguments=arguments)
 
 
 def _validate(job: Json, *, has_file: bool) -> None:

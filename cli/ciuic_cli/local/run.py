@@ -176,6 +176,7 @@ def _build_new_job(machine: Machine, local_job: LocalJob) -> Json:
         "inputs": continuation.describe_inputs(body["spec"], place["project"]),
         "place": place,
         "isNamed": local_job.is_named,
+        "arguments": list(local_job.arguments),
     }
 
 

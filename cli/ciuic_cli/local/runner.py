@@ -19,10 +19,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import IO
 
 import msgspec
 
+from ciuic.ipc import processes
+from ciuic.ipc.attempt_directory import Fact
+from ciuic.ipc.processes import ProcessRole, ShellEffect
 from ciuic_agent.command_state import CommandState, read_state
 from ciuic_agent.guest import GuestAgent
 from ciuic_agent.reaper import Reaper
@@ -30,7 +34,7 @@ from ciuic_api import names
 from ciuic_api.aio.tasks import race, wait_for_event
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.pod.merge import merge_template
-from ciuic_api.status.job import TERMINAL, State
+from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.problems import Problem
 from ciuic_api.wire import messages
 from ciuic_api.wire.agent_config import Attachment, StoreConfig
@@ -46,6 +50,7 @@ from ciuic_operator.model.world import Agent, LocalCommand, Node, Pod, World
 from ciuic_operator.outputs.alerts.dispatcher import AlertDispatcher
 from ciuic_operator.outputs.alerts.sender import AlertSender
 from ciuic_operator.outputs.records.recorder import Recorder
+from ciuic_operator.planner.recovery.local_restarts import has_attempt_trained
 from ciuic_operator.pods import sizing
 from ciuic_operator.pods.agent import Platform, build_agent_config
 from ciuic_operator.watchdog.faults import find_faults
@@ -105,6 +110,9 @@ class Runner:
         self.planning = threading.Lock()
         """Another thread holds this to keep the runner from deciding anything."""
         self.trained_attempt: int | None = None
+        self.shell_effect = ShellEffect.PASSES_ON
+        self.failures = queue.SimpleQueue[tuple[World, JobStatus]]()
+        """For each new failure, the world in which it was found and the status that records it."""
         self.checkpoint_use = messages.CheckpointUse()
         """The last report about a command's saves."""
         self.has_requested_save = False
@@ -277,21 +285,37 @@ class Runner:
         state = self.read_command_state()
         if is_interrupted and not state.pids and (not is_running or self.agent is None):
             self._stop_requests = max(self._stop_requests, 1)
+        is_current = state.attempt == self.job.status.attempt and bool(state.attempt_dir)
         return LocalCommand(
-            trained_attempt=self.trained_attempt, exit_code=state.exit_code, is_interrupted=is_interrupted
+            trained_attempt=self.trained_attempt,
+            shell_effect=self.shell_effect,
+            has_saved_after_resume=is_current and bool(Fact.SAVED_AFTER_RESUME.read(Path(state.attempt_dir))),
+            exit_code=state.exit_code,
+            is_interrupted=is_interrupted,
         )
 
     def _record_training(self, world: World) -> World:
-        """Remember what a command has done, because the reports end with their attempt."""
-        if world.local_command is None or not world.checkpoint_uses:
+        """Remember what a command has done, because the reports and the records end with their attempt."""
+        command = world.local_command
+        if command is None or not world.checkpoint_uses:
             return world
         attempt = self.job.status.attempt
-        use = self.checkpoint_use = world.checkpoint_uses[0]
-        is_new = any(save.attempt == attempt for save in world.attempt_reports[0].local_checkpoints)
-        has_saved = is_new and use.newest is not None and not use.newest.is_mirrored
-        if world.has_attempt_stepped or has_saved:
-            self.trained_attempt = attempt
-        return replace(world, local_command=replace(world.local_command, trained_attempt=self.trained_attempt))
+        self.checkpoint_use = world.checkpoint_uses[0]
+        if self.trained_attempt != attempt:
+            self.shell_effect = self._read_shell_effect()
+            if has_attempt_trained(world, command):
+                self.trained_attempt = attempt
+        command = replace(command, trained_attempt=self.trained_attempt, shell_effect=self.shell_effect)
+        return replace(world, local_command=command)
+
+    def _read_shell_effect(self) -> ShellEffect:
+        """Return what the scripts do if the running training fails, or the last result if none is running."""
+        attempt_dir = self.read_command_state().attempt_dir
+        programs = [record.program for record in processes.read_records(Path(attempt_dir))] if attempt_dir else []
+        workers = [program for program in programs if program.role is ProcessRole.WORKER]
+        others = [program for program in programs if program.role is ProcessRole.PROGRAM]
+        others.sort(key=lambda program: (not program.is_background, program.started_at))
+        return max((program.shell_effect for program in workers or others[-1:]), default=self.shell_effect)
 
     def _is_owner_running(self, report: messages.Report) -> bool:
         """Return whether another local run is writing to this job's run in the store."""
@@ -318,6 +342,9 @@ class Runner:
         return True
 
     async def _execute(self, world: World, plan: Plan) -> None:
+        has_new_failure = _get_failed_attempt(plan.status) != _get_failed_attempt(world.job.status)
+        if has_new_failure and world.local_command is not None:
+            self.failures.put((world, plan.status))
         self.job = replace(self.job, status=plan.status)
         if plan.status.state is State.FAILED and world.job.status.state is not State.FAILED:
             code = next((fault.exit_code for fault in find_faults(world) if fault.exit_code), 1)
@@ -404,6 +431,10 @@ class Runner:
             with suppress(queue.Full):
                 self.lines.put_nowait(line.decode(errors="replace").removesuffix("\n"))
         self._loop.call_soon_threadsafe(self._woken.set)
+
+
+def _get_failed_attempt(status: JobStatus) -> int | None:
+    return status.last_failure.attempt if status.last_failure else None
 
 
 class _RecordFiles:

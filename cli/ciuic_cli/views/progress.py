@@ -16,7 +16,7 @@ class ProgressReporter:
     def __init__(self, stop_command: str | None, *, first_attempt: int = 0, shows_states: bool = True) -> None:
         """Failures before `first_attempt` are old news. A progress bar can take the place of the normal states.
 
-        Without `stop_command`, the caller announces restarts itself.
+        Without `stop_command`, the caller describes failures and restarts itself.
         """
         self._first_attempt = first_attempt
         self._shows_states = shows_states
@@ -28,17 +28,18 @@ class ProgressReporter:
         # The state's message may name a failure so briefly that no poll sees it.
         failure = job.last_failure
         is_explained = failure is not None and job.state == State.RESTARTING and job.reason == failure.reason
-        if failure is not None and failure.attempt >= self._first_attempt and not job.is_finished:
+        shows_failures = self._stop_command is not None
+        if shows_failures and failure is not None and failure.attempt >= self._first_attempt and not job.is_finished:
             key = f"failure {failure.attempt}"
             problem = job.problem if is_explained and job.problem else failure  # It also has the count of restarts.
             texts[key] = f"Attempt {failure.attempt} ended: {_describe_problem(problem)}"
             has_just_restarted = job.state == State.RUNNING and bool(self._reported) and key not in self._reported
             is_restarting = job.state == State.RESTARTING or has_just_restarted or "stop" in self._reported
-            if is_restarting and self._stop_command is not None:
+            if is_restarting:
                 texts["stop"] = f"The job restarts by itself. To stop it:  {self._stop_command}"
-        if not self._shows_states and (job.problem is None or job.state == State.RUNNING):
+        if not self._shows_states and (job.problem is None or job.state == State.RUNNING or not shows_failures):
             resume = job.resume
-            if job.problem is not None:
+            if job.problem is not None and job.state == State.RUNNING:
                 findings = [warning.findings for warning in job.warnings if warning.reason == job.reason]
                 texts[f"{job.reason} {findings}"] = _describe_problem(job.problem)
             if (

@@ -12,7 +12,7 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path, PurePath
 
-from ciuic_api.names import OBJECT_NAME, RESERVED_ENV
+from ciuic_api.names import MAX_JOB_NAME, OBJECT_NAME, RESERVED_ENV
 from ciuic_api.schema import parse_quantity
 from ciuic_api.spec.job import Accelerator
 from ciuic_api.spec.watchdog import MAX_RESTARTS
@@ -47,6 +47,12 @@ def check_values(task: Task) -> Task:
     _check_count("--max-restarts", task.max_restarts, 0, MAX_RESTARTS)
     if task.time_limit is not None:
         parse_time_limit(task.time_limit)
+    if task.name is not None and not (OBJECT_NAME.fullmatch(str(task.name)) and len(task.name) <= MAX_JOB_NAME):
+        spelling = re.sub("[^a-z0-9]+", "-", str(task.name).lower())[:MAX_JOB_NAME].strip("-") or "my-run"
+        raise ClientError(
+            f"--name is {task.name!r}, but a name has up to {MAX_JOB_NAME} lowercase letters and digits, with dashes or"
+            f" dots between them; write --name {spelling}"
+        )
     if task.resume is not None and not (isinstance(task.resume, str) and OBJECT_NAME.fullmatch(task.resume)):
         raise ClientError(
             f"--resume is {task.resume!r}, but it takes the name of a job; `kubectl deepseek list` shows them. Put an"

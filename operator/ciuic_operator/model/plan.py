@@ -18,6 +18,7 @@ from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import Directive
 from ciuic_api.wire.preflight import BenchmarkRequest, ProbeTarget
 
+from .local_remedies import LOCAL_REMEDIES
 from .status import find_warning, get_lineage_tip, replace_warning, set_state, timestamp, update_status
 from .world import Pod, World
 
@@ -257,6 +258,13 @@ Detection = Notice | Keep | None
 evidence."""
 
 
+def find_general_remedy(world: World, reason: Reason) -> str | None:
+    """Return the remedy for a problem whose detector has no specific one."""
+    if world.is_attended and reason in LOCAL_REMEDIES:
+        return LOCAL_REMEDIES[reason]
+    return reason.entry.remedy and reason.entry.remedy.en
+
+
 def build_problem(world: World, reason: Reason, notice: Notice) -> Problem:
     """Complete a notice with the name and node of its pod, and with the catalog's remedy if it has none."""
     pod_name = notice.pod or None
@@ -266,8 +274,8 @@ def build_problem(world: World, reason: Reason, notice: Notice) -> Problem:
         pod_name = pod_name or pod.name
         node = node or pod.node
     remedy = notice.remedy
-    if remedy is None and reason.entry.remedy is not None:
-        remedy = reason.entry.remedy.en
+    if remedy is None:
+        remedy = find_general_remedy(world, reason)
     return Problem(
         reason=str(reason),
         cause=notice.cause[:MESSAGE_MAX],  # It is compared with the persisted text.

@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 from functools import cached_property
 from operator import attrgetter
 
+from ciuic.ipc.processes import ShellEffect
 from ciuic.protocol.phases import Phase
 from ciuic_api.capabilities import Capabilities
 from ciuic_api.names import QUOTA_EXCEEDED_TEXT, SPARE
@@ -354,7 +355,11 @@ class LocalCommand:
     """The facts about a local run's command that hold for one call of `run`."""
 
     trained_attempt: int | None = None
-    """The latest attempt that has completed a step or a save."""
+    """The latest attempt that counts as training. See `local_restarts.has_attempt_trained`."""
+    shell_effect: ShellEffect = ShellEffect.PASSES_ON
+    """What the command's shell scripts do if the first training of the latest such attempt fails."""
+    has_saved_after_resume: bool = False
+    """Whether the current attempt has got further than an earlier one, according to its unwatched saves."""
     exit_code: int | None = None
     """The command's own code, once it has ended. That of a shell script can differ from those of its workers."""
     is_interrupted: bool = False

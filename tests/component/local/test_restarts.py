@@ -49,6 +49,19 @@ try:
 finally:
     torch.save(model.state_dict(), "out/last.pt")
 """
+LEAKS = """
+import os, sys, time, torch
+model = torch.nn.Linear(8, 8)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+done = torch.load("last.pt") if "--resume" in sys.argv else 0
+for step in range(done + 1, 10):
+    model(torch.ones(8)).sum().backward()
+    optimizer.step()
+    torch.save(step, "last.tmp")
+    os.replace("last.tmp", "last.pt")
+    if step == done + 4:
+        os.kill(os.getpid(), 9)
+"""
 PAUSES = """
 import os, sys, time
 from ciuic import progress
@@ -80,16 +93,54 @@ def test_failure_after_an_adapter_has_seen_the_end_is_not_repeated(tmp_path: Pat
 def test_hidden_failure_is_named_and_the_run_can_continue(tmp_path: Path) -> None:
     command = ("--", "sh", "-c", f"{LOOP}; echo went on")
     with start_run(tmp_path, *command, env={MIN_INTERVAL_ENV: "3600"}) as run:
-        run.wait_until(lambda job: job.last_checkpoint and "Protected from the first checkpoint on" in run.output)
+        run.wait_until(lambda job: job.last_checkpoint and "set -eo pipefail" in run.output)
         worker = psutil.Process(json.loads((tmp_path / "out.json").read_text())["pid"])
         for process in (*worker.children(), worker):
             process.kill()
         assert run.wait() == 0
-    assert run.output.count("went on") == 1 and "exited with code 0 despite this failure" in run.output
+    assert run.output.splitlines().count("went on") == 1 and "went on and exited with code 0" in run.output
     assert "Step 3 is saved" in run.output.splitlines()[-1]
     (tmp_path / "out.end").touch()
     assert "completed" in call(tmp_path, *RUN, *command).stdout
     assert json.loads((tmp_path / "out.json").read_text())["first_step"] == 3
+
+
+def kill_worker(run: LocalRun, record: Path) -> None:
+    run.wait_until(lambda job: job.last_checkpoint and "Protected from the first checkpoint on" in run.output)
+    worker = psutil.Process(json.loads(record.read_text())["pid"])
+    for process in (*worker.children(), worker):
+        process.kill()
+
+
+def test_failure_behind_a_final_pipe_is_restarted(tmp_path: Path) -> None:
+    with start_run(tmp_path, "--", "sh", "-c", f"{LOOP} 2>&1 | tee log", env={MIN_INTERVAL_ENV: "3600"}) as run:
+        kill_worker(run, tmp_path / "out.json")
+        run.wait_until(lambda job: "Restarting from step 3 (1 of 6)." in run.output)
+        (tmp_path / "out.end").touch()
+        assert run.wait() == 0
+    assert json.loads((tmp_path / "out.json").read_text())["first_step"] == 3
+
+
+def test_restart_trains_no_other_experiment_and_its_advice_continues(tmp_path: Path) -> None:
+    command = ("--", "sh", "-c", f"exec {LOOP.removesuffix('out')} $(cat config)")
+    (tmp_path / "config").write_text("exp1")
+    with start_run(tmp_path, *command, env={MIN_INTERVAL_ENV: "3600"}) as run:
+        run.wait_until(lambda job: job.last_checkpoint)
+        (tmp_path / "config").write_text("exp2")
+        kill_worker(run, tmp_path / "exp1.json")
+        assert run.wait() == 1
+    assert "exp2, but the unfinished training is in" in run.output and not list(tmp_path.glob("exp2*"))
+    (tmp_path / "config").write_text("exp1")
+    (tmp_path / "exp1.end").touch()
+    _, *advice = shlex.split(run.output.splitlines()[-1].partition("continue with:")[2])
+    assert call(tmp_path, *advice).returncode == 0
+    assert json.loads((tmp_path / "exp1.json").read_text())["first_step"] == 3
+
+
+def test_loop_that_gets_further_with_its_own_saves_resets_the_limit(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(LEAKS)
+    result = call(tmp_path, *RUN, "--max-restarts=1", "--resume-args=--resume", "--", "python", "train.py")
+    assert result.returncode == 0 and "completed after 2 restarts" in result.stdout
 
 
 def test_script_that_ignores_its_declared_checkpoint_cannot_overwrite_it(tmp_path: Path) -> None:

@@ -1,20 +1,31 @@
 """What a local run says about its command's saves, and how long a signal waits for one."""
 
+import re
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace as replace_fields
 
 from ciuic.ipc.save_requests import StopSave
 from ciuic_agent.command_state import CommandState
+from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import CheckpointUse, ScriptCheckpoint
-from ciuic_cli.local.command import describe_saved_work, describe_start
 from ciuic_cli.local.manifest import build_local_job
+from ciuic_cli.local.messages import describe_failure, describe_saved_work, describe_start, name_options
 from ciuic_cli.local.signals import STEP_SECONDS, _read_position, is_save_pending
+from ciuic_operator.model.plan import find_general_remedy
+from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Job
+from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
+from ciuic_operator.watchdog.faults import find_faults
 from deepseekjob import ClientError, Task
 from tests.support import builders
+from tests.unit.operator.planner.test_local_restarts import DECLARED, SAVED, build_world
+
+NAMED = "deepseekjob run --name tiny"
 
 
 def build_job(**checkpoint: Any) -> Job:
@@ -25,17 +36,69 @@ def build_job(**checkpoint: Any) -> Job:
 @pytest.mark.parametrize(
     ("adapter", "saved_step", "expected"),
     [
-        ("transformers", 12, "Step 12 is saved. To continue, repeat it."),
-        ("transformers", 10, "Step 10 is saved, and the steps after it are not saved. To continue, repeat it."),
-        ("transformers", None, "Its steps are not saved"),
-        ("", 12, "Step 12 is saved. To continue, repeat it, and pass its option to resume in --resume-args."),
-        ("", None, "No save was seen, but the command may have its own."),
+        ("transformers", 12, f"Step 12 is saved. To continue:  {NAMED} -- python '训练 1.py'"),
+        ("transformers", 10, "Step 10 is saved, and the steps after it are not saved. To continue:"),
+        ("transformers", None, "No save was seen, so the next start begins again."),
+        ("", 12, f"Step 12 is saved. If the program has an OPTION to resume, continue with:  {NAMED} --resume-args="),
+        ("", None, "No save was seen. If the program has an OPTION"),
     ],
 )
 def test_last_line_names_the_saved_step(adapter: str, saved_step: int | None, expected: str) -> None:
     newest = ScriptCheckpoint(path="/out/last", step=saved_step) if saved_step else None
     use = CheckpointUse(running_seconds=1, adapter=adapter, newest=newest)
-    assert describe_saved_work(build_job(), use, "repeat it").startswith(expected)
+    body = {"isNamed": False, "metadata": {"name": "tiny"}, "arguments": ["--", "python", "训练 1.py"]}
+    assert describe_saved_work(build_job(), use, body).startswith(expected)
+
+
+@pytest.mark.parametrize(
+    ("spec", "code", "expected"),
+    [
+        (DECLARED, -9, "Killed (SIGKILL) at step 12. Restarting from step 10 (1 of 6)."),
+        (DECLARED, 137, "Exited with code 137 (SIGKILL) at step 12. Restarting from step 10 (1 of 6)."),
+        ({}, 3, "Exited with code 3 at step 12. Not restarted, because nothing would make it continue its training."),
+    ],
+)
+def test_failure_is_one_line(spec: dict[str, Any], code: int, expected: str) -> None:
+    world = build_world(spec, SAVED)
+    (uid,) = world.agents
+    report = world.agents[uid].report
+    report = replace_fields(report, ranks=(replace_fields(report.ranks[0], exit_code=code),))
+    world = replace(world, agents={uid: replace(world.agents[uid], report=report)})
+    status = update_status(world.job.status, last_checkpoint=builders.committed(10), highest_step=12)
+    world = world.with_status(status)
+    assert describe_failure(world, restart_or_fail(world, status, find_faults(world)[0]).status) == expected
+
+
+CLUSTER_WORDS = re.compile(r"(?i)\b(pods?|volumes?|nodes?|namespace|NetworkPolicy|the ranks)\b|\b[a-z]\w+\.[a-z]\w+")
+ONLY_IN_CLUSTERS = [
+    "SchedulerUnavailable",
+    "Unschedulable",
+    "PodsReleased",
+    "ImageUnavailable",
+    "PodConfigError",
+    "PreflightFailed",
+    "WaitingForStore",
+    "PodEvicted",
+    "NodeLost",
+    "PodLost",
+    "StartupDeadlineExceeded",
+    "NetworkPartition",
+    "NamespaceThrottled",
+    "NodeFlagged",
+    "SpareNotReady",
+    "TransportDegraded",
+    "PodStuck",
+    "ResultsNotPublished",
+    "RunNotContinued",
+    "TrainerWarning",
+]
+"""One machine never has these reasons, has them only with a job file, or replaces their remedy."""
+
+
+@pytest.mark.parametrize("reason", [reason for reason in Reason if reason not in ONLY_IN_CLUSTERS])
+def test_general_remedy_fits_one_machine(reason: Reason) -> None:
+    remedy = find_general_remedy(build_world({}, SAVED), reason) or ""
+    assert not CLUSTER_WORDS.search(name_options(remedy)), remedy
 
 
 def test_position_can_be_read_after_the_agent_has_exited(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ __all__ = ["project"]
 
 TRAIN = ["python", "train.py"]
 MISTAKES: list[tuple[str, tuple[str, str] | dict[str, Any]]] = [
-    ("run --name lr_0.1 -- python train.py", ("the job: metadata.name is 'lr_0.1'", "write lr-0-1")),
+    ("run --name lr_0.1 -- python train.py", ("--name is 'lr_0.1'", "write --name lr-0-1")),
     ("run --memory 64GB -- python train.py", ("the job: spec.resources.requests.memory", "Gi")),
     ("run -e UNSET_NAME -- python train.py", ("--env UNSET_NAME copies a variable that is not set", "NAME=VALUE")),
     ("run -n storeless -- python train.py", ("namespace storeless has no default store", "add --store")),

@@ -29,7 +29,7 @@ from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.problems import REMEDY_MAX
 from ciuic_api.status.resume import CAUSE_MAX, CONTINUED, HISTORY_CAUSE_MAX, ResumeOutcome, ResumeResult, ResumeStatus
 from ciuic_api.wire.messages import Finding, ResumeEvidence, StateVerdict
-from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan
+from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan, find_general_remedy
 from ciuic_operator.model.status import (
     find_warning,
     follows_failure,
@@ -39,7 +39,7 @@ from ciuic_operator.model.status import (
     update_last_failure,
     update_status,
 )
-from ciuic_operator.model.world import Job, World
+from ciuic_operator.model.world import World
 
 from .selection import CheckpointSelection
 
@@ -187,9 +187,12 @@ def _get_saved_step(evidence: Sequence[ResumeEvidence]) -> int | None:
     return min((pod.saved_step for pod in evidence if pod.saved_step is not None), default=None)
 
 
-def _describe_remedy(job: Job) -> str:
+def _describe_remedy(world: World) -> str:
+    job = world.job
     if job.spec.checkpoint is not None and job.spec.checkpoint.resume_args:
         return "Check that checkpoint.resumeArgs make the script load its newest checkpoint."
+    if world.is_attended:
+        return "Pass the script's option to resume in checkpoint.resumeArgs."
     return (
         'Pass the script\'s resume option in checkpoint.resumeArgs, such as ["--resume", "$(CIUIC_RESUME_FROM)"], or'
         " make"
@@ -201,8 +204,9 @@ def _describe_remedy(job: Job) -> str:
 # The resume in the status
 
 
-def begin_resume(job: Job, status: JobStatus, selection: CheckpointSelection) -> JobStatus:
+def begin_resume(world: World, status: JobStatus, selection: CheckpointSelection) -> JobStatus:
     """Record the resume of the attempt whose ranks are being started. A first start at step 0 has none."""
+    job = world.job
     is_first_start = not status.failure_history and selection.reason is not Reason.CHECKPOINT_NOT_KEPT
     if selection.checkpoint is None and is_first_start:
         return update_status(status, resume=None)
@@ -216,8 +220,10 @@ def begin_resume(job: Job, status: JobStatus, selection: CheckpointSelection) ->
         judgment = Judgment(ResumeOutcome.UNVERIFIED, "No checkpoint was restored.")
         if job.spec.checkpoint is None:
             judgment = Judgment(ResumeOutcome.UNVERIFIED, "Without spec.checkpoint, resuming is left to the script.")
-        if selection.reason is Reason.CHECKPOINT_NOT_KEPT and selection.reason.entry.remedy is not None:
-            judgment = Judgment(ResumeOutcome.UNVERIFIED, selection.message, selection.reason.entry.remedy.en)
+        if selection.reason is Reason.CHECKPOINT_NOT_KEPT:
+            judgment = Judgment(
+                ResumeOutcome.UNVERIFIED, selection.message, find_general_remedy(world, selection.reason)
+            )
         resume = _apply(resume, judgment)
     if status.last_failure is not None and follows_failure(status, status.last_failure):
         status = update_last_failure(status, resume=ResumeResult(attempt=status.attempt))
@@ -251,7 +257,7 @@ def list_evidence(world: World) -> list[ResumeEvidence]:
 
 def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
     evidence = list_evidence(world)
-    remedy = _describe_remedy(world.job)
+    remedy = _describe_remedy(world)
     findings = [finding for use in world.checkpoint_uses for finding in use.findings if finding.affects_resume]
     failure = find_disagreement(evidence)
     # An earlier start that has a known cause is reported with that cause. Another attempt would not change it.

@@ -42,6 +42,11 @@ def measure_progress(world: World, status: JobStatus) -> Progress:
     if status.ranks_started and _was_set_back(status):
         target_step = min(target_step, start_step)
     is_made = saved_step > target_step and not (world.counts_steps and _may_have_started_over(world, status))
+    if any(use.other_training for use in world.checkpoint_uses):  # Its steps are numbered after the restored ones.
+        is_made = False
+    has_resume_args = world.job.spec.checkpoint is not None and world.job.spec.checkpoint.resume_args
+    if has_resume_args and world.local_command is not None and world.local_command.has_saved_after_resume:
+        is_made = True
     return Progress(is_made, start_step, max(saved_step, target_step))
 
 
@@ -111,4 +116,5 @@ def record_training(world: World, status: JobStatus) -> JobStatus:
     has_saved = status.last_checkpoint is not None and status.last_checkpoint.attempt in own_attempts
     if world.job.capabilities.has_checkpoint_directory:
         has_saved = has_saved and any(not newest.is_mirrored for newest in _list_newest(world))
-    return update_status(status, has_trained=has_saved or world.has_attempt_stepped)
+    is_believed = world.local_command is not None and world.local_command.trained_attempt is not None
+    return update_status(status, has_trained=has_saved or world.has_attempt_stepped or is_believed)

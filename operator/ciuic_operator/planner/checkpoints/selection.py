@@ -195,8 +195,8 @@ def _decide_without_checkpoint(
     if status.last_checkpoint is not None and not has_store:
         reason = Reason.CHECKPOINT_NOT_KEPT
         message = (
-            f"Checkpoint {status.last_checkpoint.step} is no longer in the checkpoint directory of every pod, and there"
-            " is no checkpoint.path to restore it from. The script starts as its first attempt did."
+            f"Files of checkpoint {status.last_checkpoint.step} are missing from the checkpoint directory, and there is"
+            " no store to restore them from. The script starts as its first attempt did."
         )
     elif not has_store and local_tier is not Tier.DIRECTORY:
         verb = "Restarting" if status.parent is not None else "Starting"

@@ -364,7 +364,7 @@ def start_ranks(world: World) -> Plan:
     status = _mark_started(job, status, selection)
     status = update_status(status, last_start_time=timestamp(world.now), next_start_time=None, failed_starts=0)
     status = record_restored_step(status)
-    status = begin_resume(job, status, selection)
+    status = begin_resume(world, status, selection)
     status = choose_start(world, status)
     status = set_warning(world, status, Reason.SETTINGS_CHANGED, _check_changed_settings(world, run, status.restored))
     if job.spec.command is not None and status.launch_mode is None:

@@ -20,12 +20,13 @@ from typing import NamedTuple
 
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
-from ciuic_api.signatures import RESTART_REQUESTED_BY_RANK, Scope
+from ciuic_api.signatures import OUTPUT_DIRECTORY_IN_USE, RESTART_REQUESTED_BY_RANK, Scope
 from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.job import JobStatus, RecoveryAction, State
 from ciuic_api.status.waits import StopCause
+from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, MISSING_COMMAND, USAGE_ERROR, Tier
-from ciuic_operator.model.plan import Plan, fail_job, keep_state, make_plan, next_attempt
+from ciuic_operator.model.plan import Plan, fail_job, find_general_remedy, keep_state, make_plan, next_attempt
 from ciuic_operator.model.status import (
     join_sentences,
     list_failures_since_start,
@@ -35,7 +36,7 @@ from ciuic_operator.model.status import (
     update_last_failure,
     update_status,
 )
-from ciuic_operator.model.world import Pod, World
+from ciuic_operator.model.world import Pod, World, get_run
 from ciuic_operator.planner.checkpoints.saved_progress import list_failures_without_progress
 from ciuic_operator.planner.placement.node_exclusion import RECENT_SECONDS, decide_exclusion, lift_trial_exclusion
 from ciuic_operator.planner.stop import assess_checkpoint
@@ -93,7 +94,7 @@ def restart_or_fail(world: World, status: JobStatus, fault: Fault) -> Plan:
     """End the current attempt because of a fault, and either begin the next one or fail the job."""
     if (refusal := local_restarts.refuse_restart(world, status, fault)) is not None:
         return refusal
-    fault = _limit_exemptions(world, status, fault)
+    fault = _limit_exemptions(world, status, _recognize_used_directory(world, fault))
     status = record_failure(world, status, fault)
     if not fault.counts_toward_limit:
         return _begin_restart(world, status, fault)
@@ -217,6 +218,15 @@ def _blame_checkpoint(world: World, status: JobStatus, fault: Fault) -> Decision
     return Decision(load_fallback.pass_over(world, status, fault), note, RecoveryAction.PASS_OVER_CHECKPOINT)
 
 
+def _recognize_used_directory(world: World, fault: Fault) -> Fault:
+    """Explain the error of a restarted script that finds a path which an earlier attempt has created."""
+    status = world.job.status
+    is_restart = status.last_failure is not None or status.restored is not None
+    if fault.error_type == "FileExistsError" and is_restart and not world.has_attempt_stepped:
+        return fault.with_signature(OUTPUT_DIRECTORY_IN_USE)
+    return fault
+
+
 def _suggest_older_checkpoint(world: World, status: JobStatus, fault: Fault) -> Fault:
     """Leave a checkpoint that is only a suspect to the user. Any other error at the start looks the same."""
     has_crashed_again = (
@@ -224,13 +234,21 @@ def _suggest_older_checkpoint(world: World, status: JobStatus, fault: Fault) -> 
     )
     if status.restored is None or not has_crashed_again or world.has_attempt_stepped:
         return fault
-    general = fault.reason.entry.remedy
-    remedy = fault.remedy or (general.en if general is not None else "")
+    if fault.signature is OUTPUT_DIRECTORY_IN_USE or not _has_older_checkpoint(world, status.restored):
+        return fault
+    remedy = fault.remedy or find_general_remedy(world, fault.reason) or ""
     advice = (
         f"If checkpoint {status.restored.step} is the cause, return to an older one with"
         f" `kubectl deepseek restart {world.job.name} -n {world.job.namespace} --from-step STEP`."
     )
     return replace(fault, remedy=join_sentences(remedy, advice))
+
+
+def _has_older_checkpoint(world: World, restored: CheckpointId) -> bool:
+    known = [save for report in world.reports.values() for save in report.local_checkpoints]
+    if (run := get_run(world.reports)) is not None:
+        known += run.manifests
+    return any(checkpoint.step < restored.step for checkpoint in known)
 
 
 # 3. Is a node or a pod to blame?

@@ -78,7 +78,7 @@ def _judge_stall(world: World, stall: Stall, summary: str, diagnostics: Mapping[
         message = f"No rank has made progress since step {world.current_step} because ranks are waiting for data files."
         return _report_stall(world, status, message, remedy="Check the storage. Training continues when it responds.")
     if fault is None and stall.seconds < verdict.hang_seconds:
-        notice = Notice(join_sentences(summary, _describe_verdict(verdict)))
+        notice = Notice(join_sentences(summary, _describe_verdict(world, verdict)))
         if verdict.is_extended:
             remedy = "If the job hangs, run `kubectl deepseek restart`. To restart sooner, set watchdog.timeouts."
             notice = notice._replace(remedy=remedy, findings=(EXTENDED_FINDING,))
@@ -252,19 +252,20 @@ def _describe_stall(world: World, stall: Stall) -> str:
         position = f"about {position}"
     if stall.phase is not Phase.STEP:
         position += f", in the {stall.phase} phase"
-    summary = f"No rank has made progress for {duration} at {position}."
+    nobody = "No rank has" if len(world.ranks) != 1 else "The program has not"
+    summary = f"{nobody} made progress for {duration} at {position}."
     if stall.phase is Phase.SCRIPT:
-        summary = f"No rank has written output or shown other activity for {duration}."
+        summary = f"{nobody} written output or shown other activity for {duration}."
     sentences = (summary, gpu_usage.describe_idle_gpus(world.attempt_reports), describe_ended_rank(world))
     return " ".join(filter(None, sentences))
 
 
-def _describe_verdict(verdict: StallAssessment) -> str:
+def _describe_verdict(world: World, verdict: StallAssessment) -> str:
     """Explain why a stall is not treated as a hang yet."""
     suspect = verdict.suspect
-    evidence = "Stack traces show no suspect rank."
+    evidence = "Stack traces show no suspect rank." if len(world.ranks) != 1 else ""
     if suspect is not None and suspect.rank is not None:
-        evidence = f"{suspect.label} may be blocking the other ranks: {suspect.explanation}"
+        evidence = f"{suspect.label} may be {_describe_blocking(world)}: {suspect.explanation}"
     if verdict.is_extended:
         evidence = join_sentences(
             evidence, "The job keeps waiting because the script has raised its process group's timeout."
@@ -337,9 +338,13 @@ def _find_network_fault(world: World, stall: Stall, summary: str) -> Fault | Non
     return replace(fault, cause=f"Pods {partition.name_pods(world)} cannot reach each other. {summary}")
 
 
+def _describe_blocking(world: World) -> str:
+    return "stuck" if len(world.ranks) == 1 else "blocking the other ranks"
+
+
 def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspect | None) -> Fault:
     if suspect is None:
-        cause = join_sentences(summary, "No suspect rank was identified.")
+        cause = join_sentences(summary, "No suspect rank was identified." if len(world.ranks) != 1 else "")
         return Fault(reason=Reason.HANG, slot=None, cause=cause)
     if suspect.rank is None:
         cause = join_sentences(summary, suspect.explanation)
@@ -351,5 +356,5 @@ def _make_hang_fault(world: World, summary: str, suspect: hang_attribution.Suspe
         slot=slot,
         rank=None if suspect.process else suspect.rank,
         node=pod.node if pod else None,
-        cause=join_sentences(f"{suspect.label} is blocking the other ranks: {suspect.explanation}", summary),
+        cause=join_sentences(f"{suspect.label} is {_describe_blocking(world)}: {suspect.explanation}", summary),
     )

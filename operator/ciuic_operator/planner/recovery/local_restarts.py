@@ -8,6 +8,7 @@ would end the bare command, and a command that is still running gets only a warn
 import enum
 import signal
 
+from ciuic.ipc.processes import ShellEffect
 from ciuic.protocol.variables import needs_declared_save
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
@@ -22,6 +23,8 @@ from .failure_history import record_failure
 
 REQUESTED_REASONS = (Reason.RESTART_REQUESTED, Reason.ROLLED_BACK)
 DELIBERATE_EXIT_CODES = (-signal.SIGINT, -signal.SIGTERM, 128 + signal.SIGINT, 128 + signal.SIGTERM)
+BELIEVED_TRAINING_SECONDS = 10.0
+"""With --resume-args, a command whose steps cannot be seen counts as training after this time."""
 RESUME_ADVICE = (
     "If it has an option to resume, pass that in --resume-args. If it resumes by itself, set --max-restarts."
 )
@@ -74,6 +77,28 @@ def find_protection(job: Job, use: CheckpointUse) -> Protection:
     return Protection.NONE
 
 
+def has_attempt_trained(world: World, command: LocalCommand) -> bool:
+    """Return whether the current attempt has completed a step or a save, or the user's options say that it may have.
+
+    The steps and saves of Keras or JAX cannot be seen.
+    """
+    job = world.job
+    use = get_checkpoint_use(world)
+    saves = [save for report in world.attempt_reports for save in report.local_checkpoints]
+    if world.has_attempt_stepped or (has_save(job, use) and any(save.attempt == job.status.attempt for save in saves)):
+        return True
+    is_stopped = command.is_interrupted or job.spec.run_policy.suspend
+    has_run = use.running_seconds >= BELIEVED_TRAINING_SECONDS or (is_stopped and use.running_seconds > 0)
+    return has_run and find_protection(job, use) is Protection.RESUME_ARGS
+
+
+def has_save(job: Job, use: CheckpointUse) -> bool:
+    """Return whether there is a save of the script's own. In a directory that the user has declared, any file is
+    one."""
+    is_declared = job.spec.checkpoint is not None and job.spec.checkpoint.directory is not None
+    return use.newest is not None and (is_declared or not use.newest.is_mirrored)
+
+
 def find_obstacle(world: World, command: LocalCommand, fault: Fault) -> Obstacle | None:
     """Return why a fault must not restart the command, or None if the usual restart policy applies."""
     status = world.job.status
@@ -86,7 +111,7 @@ def find_obstacle(world: World, command: LocalCommand, fault: Fault) -> Obstacle
         return None
     if use.has_ignored_checkpoint:
         return Obstacle.IGNORED_CHECKPOINT
-    if command.exit_code == 0:
+    if command.exit_code == 0 and command.shell_effect is not ShellEffect.ONLY_PIPE_HIDES:
         return Obstacle.HIDDEN_FAILURE
     if fault.rank is not None and fault.exit_code in DELIBERATE_EXIT_CODES:
         return Obstacle.INTERRUPTED
@@ -103,9 +128,8 @@ def find_obstacle(world: World, command: LocalCommand, fault: Fault) -> Obstacle
         return Obstacle.TRAINING_ENDED
     if protection is Protection.NONE:
         return Obstacle.UNPROTECTED
-    has_own_save = use.newest is not None and not use.newest.is_mirrored
     has_automatic_save = any(report.automatic_checkpoints for report in world.attempt_reports)
-    if not has_own_save and not has_automatic_save:
+    if not has_save(world.job, use) and not has_automatic_save:
         return Obstacle.NO_CHECKPOINT
     return None
 
@@ -131,7 +155,11 @@ def refuse_restart(world: World, status: JobStatus, fault: Fault) -> Plan | None
         return _warn(world, status, notice._replace(findings=(str(fault.reason),)))
     if obstacle is Obstacle.IGNORED_CHECKPOINT:
         cause = "The script was ended before its first update, because it had not loaded its checkpoint."
-        fault = Fault(reason=Reason.RESUME_FAILED, slot=None, cause=cause, remedy=RESUME_ADVICE)
+        remedy = RESUME_ADVICE
+        if other_training := get_checkpoint_use(world).other_training:
+            cause = f"{other_training} It was ended before its first update."
+            remedy = "Give it the earlier directory and settings again, or start the new training as another run."
+        fault = Fault(reason=Reason.RESUME_FAILED, slot=None, cause=cause, remedy=remedy)
         notice = fault.to_notice()
     return fail_job(world, record_failure(world, status, fault), fault.reason, notice)
 

@@ -240,7 +240,7 @@ def _check_resource_pressure(world: World, status: JobStatus) -> Notice | None:
     if not affected:
         return None
     slot, problems = max(affected, key=lambda entry: len(entry[1]))
-    cause = f"A pod {', and '.join(problems)}."
+    cause = f"{'This machine' if world.is_attended else 'A pod'} {', and '.join(problems)}."
     if len(affected) > 1:
         cause += " Other pods are also under resource pressure."
     return Notice(cause, slot)

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace as replace_fields
 
+from ciuic.ipc.processes import ShellEffect
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import ExitAction
@@ -14,12 +15,14 @@ from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, CheckpointUse, RankState, ScriptCheckpoint
 from ciuic_operator.model.status import find_warning, update_status
 from ciuic_operator.model.world import LocalCommand, World
+from ciuic_operator.planner.checkpoints.saved_progress import measure_progress
 from ciuic_operator.planner.recovery.failure_policy import may_release_pods, restart_or_fail
 from ciuic_operator.planner.recovery.local_restarts import (
     Obstacle,
     Protection,
     find_obstacle,
     find_protection,
+    has_attempt_trained,
     refuse_start_without_checkpoint,
 )
 from ciuic_operator.watchdog.faults import Fault
@@ -45,6 +48,7 @@ def build_world(
     use: CheckpointUse,
     command: LocalCommand = TRAINED,
     state: AgentState = AgentState.EXITED,
+    step: int = 12,
     **fields: Any,
 ) -> World:
     settings: dict[str, Any] = {
@@ -55,7 +59,7 @@ def build_world(
         **spec,
     }
     job = builders.job(builders.status(has_trained=True), **settings)
-    ranks = (RankState(rank=0, phase=Phase.STEP, step=12),)
+    ranks = (RankState(rank=0, phase=Phase.STEP, step=step),)
     report = builders.report(0, 1, state, ranks=ranks, checkpoint_use=use, **fields)
     return replace(builders.world(job, builders.PODS[:1], {0: report}), is_attended=True, local_command=command)
 
@@ -77,7 +81,10 @@ def build_world(
         (RESUME_PATH, NOTHING, TRAINED, Obstacle.NO_CHECKPOINT),
         (RESUME_PATH, SAVED, TRAINED, None),
         (DECLARED, SAVED, TRAINED, None),
-        (DECLARED, MIRRORED, TRAINED, Obstacle.NO_CHECKPOINT),
+        (DECLARED, MIRRORED, TRAINED, None),
+        (RESUME_PATH, MIRRORED, TRAINED, Obstacle.NO_CHECKPOINT),
+        ({}, ADAPTER, replace(TRAINED, exit_code=0, shell_effect=ShellEffect.ONLY_PIPE_HIDES), None),
+        ({}, ADAPTER, replace(TRAINED, exit_code=0, shell_effect=ShellEffect.MAY_HIDE), Obstacle.HIDDEN_FAILURE),
         (DECLARED, ENDED, TRAINED, Obstacle.TRAINING_ENDED),
         (DECLARED, replace_fields(SAVED, has_ignored_checkpoint=True), TRAINED, Obstacle.IGNORED_CHECKPOINT),
         (ALL_RESTARTS, NOTHING, LocalCommand(), None),
@@ -208,3 +215,56 @@ def test_trainer_that_has_never_trained_fails_at_once_in_front_of_a_person(
     world = builders.world(job, builders.PODS[:1], {0: builders.exited_report(0, -9)}, is_attended=True)
     assert restart_or_fail(world, job.status, CRASH).status.state is expected
     assert not may_release_pods(world, job.status)
+
+
+@pytest.mark.parametrize(
+    ("spec", "seconds", "is_interrupted", "expected"),
+    [
+        (RESUME_ARGS, 10, False, True),
+        (RESUME_ARGS, 9, False, False),
+        (RESUME_ARGS, 1, True, True),
+        (DECLARED, 3600, True, False),
+        ({}, 3600, True, False),
+    ],
+)
+def test_only_resume_args_make_a_silent_command_count_as_training(
+    spec: dict[str, Any], seconds: int, is_interrupted: bool, expected: bool
+) -> None:
+    command = LocalCommand(is_interrupted=is_interrupted)
+    world = build_world(spec, CheckpointUse(running_seconds=seconds), command, step=0)
+    assert has_attempt_trained(world, command) is expected
+    assert not measure_progress(world, world.job.status).is_made
+
+
+@pytest.mark.parametrize(("spec", "expected"), [(RESUME_ARGS, True), (ALL_RESTARTS, False)])
+def test_unwatched_save_after_a_resume_is_progress(spec: dict[str, Any], expected: bool) -> None:
+    world = build_world(spec, NOTHING, replace(TRAINED, has_saved_after_resume=True))
+    assert measure_progress(world, world.job.status).is_made is expected
+
+
+@pytest.mark.parametrize("other_training", ["", "The script now trains in exp2."])
+def test_saves_of_another_training_are_no_progress(other_training: str) -> None:
+    world = build_world(ALL_RESTARTS, replace_fields(ADAPTER, other_training=other_training))
+    status = update_status(world.job.status, last_checkpoint=builders.committed(10))
+    assert measure_progress(world, status).is_made is not bool(other_training)
+
+
+@pytest.mark.parametrize(
+    ("error_type", "steps", "advice"),
+    [
+        ("FileExistsError", (1, 2), "overwrite"),
+        ("KeyError", (2,), "Correct the error"),
+        ("KeyError", (1, 2), "older one"),
+    ],
+)
+def test_older_checkpoint_is_suggested_only_if_it_exists_and_may_help(
+    error_type: str, steps: tuple[int, ...], advice: str
+) -> None:
+    saves = tuple(CheckpointId(step, 1) for step in steps)
+    world = build_world(ALL_RESTARTS, MIRRORED, step=0, local_checkpoints=saves)
+    world = world.with_status(
+        update_status(world.job.status, restored=saves[-1], failures_without_progress=1, saved_step=2)
+    )
+    fault = replace(CRASH, reason=Reason.RANK_FAILED, exit_code=1, error_type=error_type)
+    remedy = restart_or_fail(world, world.job.status, fault).status.failure_history[-1].remedy or ""
+    assert advice in remedy and ("older one" in remedy) is (advice == "older one")
