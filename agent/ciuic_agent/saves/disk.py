@@ -258,7 +258,10 @@ class Disk:
             partial.write_bytes(data)
             move_file(partial, path)
         except OSError as error:
-            self._errors.log(f"a new pod will not know the saves on this volume: {error}", key=str(error.errno))
+            self._errors.log(
+                f"the record of the saves cannot be written, so a later start may miss them: {error}",
+                key=str(error.errno),
+            )
             return False
         return True
 

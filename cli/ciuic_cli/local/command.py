@@ -169,7 +169,9 @@ class ForegroundCommand:
             problem = status.problem
             self._say(join_sentences(problem.cause, problem.remedy or "") if problem else status.message or "")
         outcome = "failed" if status.state is State.FAILED else "was stopped"
-        saved_work = messages.describe_saved_work(job, self._runner.checkpoint_use, run.body)
+        has_failed_to_start = status.state is State.FAILED and self._runner.trained_attempt != status.attempt
+        use = self._runner.checkpoint_use
+        saved_work = messages.describe_saved_work(job, use, run.body, has_failed_to_start=has_failed_to_start)
         self._say(f"Run {run.name} {outcome}. {saved_work}")
 
     def _choose_exit_code(self) -> int:

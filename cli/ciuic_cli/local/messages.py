@@ -40,6 +40,7 @@ OPTIONS = {
     "checkpoint.path": "--store",
 }
 """A wrapped command has no spec, so messages name the option that sets a field."""
+PASS_FAILURES_ON = "The script needs `set -eo pipefail`, and no `||`, `if` or `&` around the training."
 NOT_PROTECTED_YET = f"Not protected so far: no training step was seen. {RESUME_ADVICE}"
 
 
@@ -73,10 +74,7 @@ def describe_protection(job: Job, use: CheckpointUse, shell_effect: ShellEffect 
     if protection is Protection.NONE:
         return f"Not protected: after a crash or a hang, the command is not restarted. {RESUME_ADVICE}"
     if shell_effect is ShellEffect.MAY_HIDE and not allows_all_restarts(job):
-        return (
-            "Protected only if the shell script fails when its training does. That needs `set -eo pipefail`, and no"
-            " `||`, `if` or `&` around the training."
-        )
+        return f"Protected only if the shell script fails when its training does. {PASS_FAILURES_ON}"
     if protection is Protection.RESUME_ARGS:
         return f"Protected: after a crash or a hang, the command starts again with {_join_resume_args(job)} added."
     if protection is Protection.ADAPTER:
@@ -170,15 +168,18 @@ def _describe_end(world: World, status: JobStatus, fault: Fault) -> str:
         return f"Not restarted, because it has reached its limit of {restarts} without a newer checkpoint."
     obstacle = find_obstacle(world, world.local_command, fault)
     if obstacle is Obstacle.HIDDEN_FAILURE:
-        return "Not restarted, because the command went on and exited with code 0. A script needs `set -eo pipefail`."
+        return f"Not restarted, because the command went on and exited with code 0. {PASS_FAILURES_ON}"
     return "Not restarted." if obstacle is None else f"Not restarted, because {obstacle}."
 
 
 # The end
 
 
-def describe_saved_work(job: Job, use: CheckpointUse, body: Json) -> str:
-    """Say which step of an unfinished run is saved, and how to continue it. `body` is the stored form of `job`."""
+def describe_saved_work(job: Job, use: CheckpointUse, body: Json, *, has_failed_to_start: bool = False) -> str:
+    """Say which step of an unfinished run is saved, and how to continue it. `body` is the stored form of `job`.
+
+    A command that `has_failed_to_start` would fail again, so the user must change something first.
+    """
     status = job.status
     protection = find_protection(job, use)
     newest = use.newest
@@ -205,4 +206,6 @@ def describe_saved_work(job: Job, use: CheckpointUse, body: Json) -> str:
     if protection is Protection.NONE or use.has_ignored_checkpoint:
         command = build_continuation(body, "--resume-args=OPTION")
         return f"{saved} If the program has an OPTION to resume, continue with:  {command}"
+    if has_failed_to_start:
+        return f"{saved} Once the error above is corrected, continue with:  {build_continuation(body)}"
     return f"{saved} To continue:  {build_continuation(body)}"

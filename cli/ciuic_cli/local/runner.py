@@ -32,6 +32,7 @@ from ciuic_agent.guest import GuestAgent
 from ciuic_agent.reaper import Reaper
 from ciuic_api import names
 from ciuic_api.aio.tasks import race, wait_for_event
+from ciuic_api.launchers import SHELLS
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.status.job import TERMINAL, JobStatus, State
@@ -54,6 +55,7 @@ from ciuic_operator.planner.recovery.local_restarts import has_attempt_trained
 from ciuic_operator.pods import sizing
 from ciuic_operator.pods.agent import Platform, build_agent_config
 from ciuic_operator.watchdog.faults import find_faults
+from deepseekjob.cluster.job_summary import get_command
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.machine import NODE, RunDirectory
 from deepseekjob.errors import ClientError
@@ -110,7 +112,10 @@ class Runner:
         self.planning = threading.Lock()
         """Another thread holds this to keep the runner from deciding anything."""
         self.trained_attempt: int | None = None
-        self.shell_effect = ShellEffect.PASSES_ON
+        program = Path(next(iter(get_command(run.body["spec"])), ""))
+        is_script = program.name in SHELLS or program.suffix == ".sh"
+        # Only the startup hook can read a script, and a script that sets PYTHONPATH may keep it from loading.
+        self.shell_effect = ShellEffect.MAY_HIDE if is_script else ShellEffect.PASSES_ON
         self.failures = queue.SimpleQueue[tuple[World, JobStatus]]()
         """For each new failure, the world in which it was found and the status that records it."""
         self.checkpoint_use = messages.CheckpointUse()

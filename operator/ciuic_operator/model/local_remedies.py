@@ -3,7 +3,7 @@
 from ciuic_api.reasons import Reason
 
 _REPEAT = "Correct the error, and repeat the command."
-_READ_STACKS = "`kubectl deepseek diagnostics` shows where it is waiting."
+_READ_STACKS = "`kubectl deepseek diagnostics NAME` shows where it is waiting."
 
 LOCAL_REMEDIES: dict[Reason, str | None] = {
     Reason.RANK_FAILED: "Correct the error that the program has shown.",
@@ -27,7 +27,7 @@ LOCAL_REMEDIES: dict[Reason, str | None] = {
     Reason.SNAPSHOTS_FAILING: "Check the free memory and disk space.",
     Reason.OUTPUTS_NOT_SAVED: "Check the store. The files are still on this machine.",
     Reason.CODE_CHANGED: "If you did not intend this, stop the run and restore the script.",
-    Reason.WAIT_OVERDUE: "See `kubectl deepseek logs`.",
+    Reason.WAIT_OVERDUE: "See `kubectl deepseek logs NAME`.",
     Reason.GRACE_PERIOD_TOO_SHORT: None,
     Reason.AGENT_UNREACHABLE: "Check whether the machine is overloaded.",
 }

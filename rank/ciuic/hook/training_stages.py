@@ -74,6 +74,10 @@ RANKS_DIFFER = (
     "The script starts from the beginning, because its ranks use different output directories or settings.",
     "Give all ranks the same output directory.",
 )
+IS_DELETED = (
+    "The script starts from the beginning, because its checkpoint was deleted while it was starting.",
+    "If the script deletes its output directory, remove that line.",
+)
 LACKS_STATE = (
     "The script starts from the beginning, because its checkpoint lacks the optimizer or other training state.",
     "Save the whole training state.",
@@ -181,7 +185,7 @@ class NewStage:
         if previous.checkpoint is None or get_replaced_marker(previous).exists():
             return IS_REPLACED
         if not has_whole_state(Path(previous.checkpoint)):
-            return LACKS_STATE
+            return LACKS_STATE if Path(previous.checkpoint).exists() else IS_DELETED
         if previous.defect is not None and self._briefing.automatic_resume is AutomaticResume.EXACT_ONLY:
             return f"{previous.defect.cause} {IS_NOT_EXACT}", previous.defect.remedy
         return None

@@ -105,6 +105,13 @@ def test_hidden_failure_is_named_and_the_run_can_continue(tmp_path: Path) -> Non
     assert json.loads((tmp_path / "out.json").read_text())["first_step"] == 3
 
 
+def test_script_that_cannot_be_read_is_not_called_protected(tmp_path: Path) -> None:
+    script = f"PYTHONPATH= {sys.executable} -c 'import time; time.sleep(600)' \"$@\" | tee log"
+    with start_run(tmp_path, "--resume-args=--resume", "--", "sh", "-c", script, "sh") as run:
+        run.wait_until(lambda job: "Protected" in run.output)
+    assert "Protected only if the shell script fails" in run.output
+
+
 def kill_worker(run: LocalRun, record: Path) -> None:
     run.wait_until(lambda job: job.last_checkpoint and "Protected from the first checkpoint on" in run.output)
     worker = psutil.Process(json.loads(record.read_text())["pid"])

@@ -268,14 +268,17 @@ def test_checkpoint_of_a_trial_is_not_given_to_another_stage(script: Script) -> 
     assert script.train("out")[0] is None
 
 
-@pytest.mark.parametrize("is_off", [True, False])
-def test_setting_or_missing_optimizer_prevents_the_resume(script: Script, is_off: bool) -> None:
+@pytest.mark.parametrize("obstacle", [training_stages.IS_OFF, training_stages.LACKS_STATE, training_stages.IS_DELETED])
+def test_setting_or_missing_state_prevents_the_resume(script: Script, obstacle: tuple[str, str]) -> None:
     script.train("out", finishes=False)
+    if obstacle is not training_stages.IS_DELETED:
+        (script.base / "out/10").mkdir(parents=True)
+    is_off = obstacle is training_stages.IS_OFF
     if is_off:
         script.automatic_resume = AutomaticResume.DISABLED
     script.restart()
     assert script.train("out", has_whole_state=lambda _: is_off)[0] is None
-    assert list_causes(script) == [(training_stages.IS_OFF if is_off else training_stages.LACKS_STATE)[0]]
+    assert list_causes(script) == [obstacle[0]]
 
 
 @pytest.mark.parametrize(
