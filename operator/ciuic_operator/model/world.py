@@ -6,8 +6,8 @@ from datetime import datetime, timedelta
 from functools import cached_property
 from operator import attrgetter
 
-from ciuic.ipc.processes import ShellEffect
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import ShellEffect
 from ciuic_api.capabilities import Capabilities
 from ciuic_api.names import QUOTA_EXCEEDED_TEXT, SPARE
 from ciuic_api.reasons import Reason

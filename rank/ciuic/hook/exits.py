@@ -28,6 +28,7 @@ from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir
 from ciuic.ipc.exits import get_own_code_file
 from ciuic.ipc.processes import FatalError, ProcessRecord, ProcessRole, Program
+from ciuic.protocol.records import ShellEffect
 from ciuic.system import procfs
 
 from . import errors, frameworks, shell_scripts
@@ -147,7 +148,7 @@ class ExitRecorder:
         """Record what this process does for the job, and watch for its end."""
         if self._stream is None:
             is_background = signal.getsignal(signal.SIGINT) == signal.SIG_IGN  # A shell does this for `command &`.
-            effect = shell_scripts.read_shell_effect() or processes.ShellEffect.PASSES_ON
+            effect = shell_scripts.read_shell_effect() or ShellEffect.PASSES_ON
             self._program = Program(started_at=time.monotonic(), is_background=is_background, shell_effect=effect)
             self._watch_exit()
         program = replace(self._program, role=role, local_rank=local_rank)

@@ -18,7 +18,7 @@ from typing import Any
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.ipc.files import read_file
 from ciuic.ipc.launchers import MPI_LAUNCHER
-from ciuic.ipc.processes import ShellEffect
+from ciuic.protocol.records import ShellEffect
 from ciuic.system import procfs
 
 from . import frameworks

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from ciuic.protocol.records import AdapterState, AdapterUse, Divergence, merge_adapter_uses
+from ciuic.protocol.records import AdapterState, AdapterUse, Divergence, ShellEffect, merge_adapter_uses
 
 from .attempt_directory import read_instruction, write_instruction
 from .checkpoint_directory import Observations
@@ -46,16 +46,6 @@ class ProcessRole(enum.IntEnum):
     WORKER = 3
     """The process has joined the job's process group or has trained, or its `multiprocessing` children have trained."""
     LAUNCHER = 4
-
-
-class ShellEffect(enum.IntEnum):
-    """What the shell scripts above a process do with its failure, as far as their text shows."""
-
-    PASSES_ON = 0
-    ONLY_PIPE_HIDES = 1
-    """They end with the process, but a pipe such as `| tee` replaces its exit code."""
-    MAY_HIDE = 2
-    """They handle the failure, or run further lines."""
 
 
 @dataclass(frozen=True)

@@ -209,3 +209,13 @@ class StopSave(str, enum.Enum):
     SAVING = "saving"
     SAVED = "saved"
     IMPOSSIBLE = "impossible"
+
+
+class ShellEffect(enum.IntEnum):
+    """What the shell scripts above a process do with its failure, as far as their text shows."""
+
+    PASSES_ON = 0
+    ONLY_PIPE_HIDES = 1
+    """They end with the process, but a pipe such as `| tee` replaces its exit code."""
+    MAY_HIDE = 2
+    """They handle the failure, or run further lines."""

@@ -66,7 +66,7 @@ def test_run_survives_a_kill_and_continues_after_ctrl_c(project: Path) -> None:
         kill_rank(project, run)
         run.process.send_signal(signal.SIGINT)
         assert run.wait() == -signal.SIGINT
-    assert "killed by SIGKILL" in run.output and "starting from 3\n" in run.output
+    assert "Killed (SIGKILL)" in run.output and "starting from 3\n" in run.output
     assert find_last_save(project) > 3
 
     (project / "finish").touch()

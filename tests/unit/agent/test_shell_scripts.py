@@ -4,7 +4,7 @@ import pytest
 
 import ciuic.hook.adapters  # noqa: F401 - the adapters declare their frameworks
 from ciuic.hook import shell_scripts
-from ciuic.ipc.processes import ShellEffect
+from ciuic.protocol.records import ShellEffect
 
 PROCESS = ["/usr/bin/python3", "/usr/bin/torchrun", "train.py", "--lr", "0.1"]
 

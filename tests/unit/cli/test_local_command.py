@@ -23,7 +23,7 @@ from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
 from ciuic_operator.watchdog.faults import find_faults
 from deepseekjob import ClientError, Task
 from tests.support import builders
-from tests.unit.operator.planner.test_local_restarts import DECLARED, SAVED, build_world
+from tests.unit.operator.planner.local_worlds import DECLARED, SAVED, build_world
 
 NAMED = "deepseekjob run --name tiny"
 

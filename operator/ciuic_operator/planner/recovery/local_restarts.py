@@ -8,7 +8,7 @@ would end the bare command, and a command that is still running gets only a warn
 import enum
 import signal
 
-from ciuic.ipc.processes import ShellEffect
+from ciuic.protocol.records import ShellEffect
 from ciuic.protocol.variables import needs_declared_save
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus

@@ -6,15 +6,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace as replace_fields
 
-from ciuic.ipc.processes import ShellEffect
-from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import ShellEffect
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.job import State
 from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import AgentState, CheckpointUse, RankState, ScriptCheckpoint
+from ciuic_api.wire.messages import AgentState, CheckpointUse, ScriptCheckpoint
 from ciuic_operator.model.status import find_warning, update_status
-from ciuic_operator.model.world import LocalCommand, World
+from ciuic_operator.model.world import LocalCommand
 from ciuic_operator.planner.checkpoints.saved_progress import measure_progress
 from ciuic_operator.planner.recovery.failure_policy import may_release_pods, restart_or_fail
 from ciuic_operator.planner.recovery.local_restarts import (
@@ -27,41 +26,18 @@ from ciuic_operator.planner.recovery.local_restarts import (
 )
 from ciuic_operator.watchdog.faults import Fault
 from tests.support import builders
+from tests.unit.operator.planner.local_worlds import DECLARED, SAVED, TRAINED, build_world
 
 CRASH = Fault(reason=Reason.RANK_KILLED, slot=0, rank=0, cause="Killed.", exit_code=-9)
 HANG = Fault(reason=Reason.HANG, slot=0, cause="No progress.")
-TRAINED = LocalCommand(trained_attempt=1, exit_code=-9)
 NOTHING = CheckpointUse()
-SAVED = CheckpointUse(newest=ScriptCheckpoint(path="/out/last", step=10))
 MIRRORED = CheckpointUse(newest=ScriptCheckpoint(path="", is_mirrored=True))
 ADAPTER = replace_fields(SAVED, adapter="transformers", stage=1)
 FRAMEWORK = CheckpointUse(newest=ScriptCheckpoint(path="/out/last", step=10, framework="DeepSpeed"))
 ENDED = replace_fields(ADAPTER, has_training_ended=True)
-DECLARED = {"checkpoint": {"directory": "/out"}}
 RESUME_ARGS = {"checkpoint": {"resumeArgs": ["--resume"]}}
 RESUME_PATH = {"checkpoint": {"resumeArgs": ["--load", "$(CIUIC_RESUME_FROM)"]}}
 ALL_RESTARTS = {"watchdog": {"restarts": {"max": 3}}}
-
-
-def build_world(
-    spec: dict[str, Any],
-    use: CheckpointUse,
-    command: LocalCommand = TRAINED,
-    state: AgentState = AgentState.EXITED,
-    step: int = 12,
-    **fields: Any,
-) -> World:
-    settings: dict[str, Any] = {
-        "nodes": 1,
-        "training": None,
-        "command": ["python", "train.py"],
-        "checkpoint": {},
-        **spec,
-    }
-    job = builders.job(builders.status(has_trained=True), **settings)
-    ranks = (RankState(rank=0, phase=Phase.STEP, step=step),)
-    report = builders.report(0, 1, state, ranks=ranks, checkpoint_use=use, **fields)
-    return replace(builders.world(job, builders.PODS[:1], {0: report}), is_attended=True, local_command=command)
 
 
 @pytest.mark.parametrize(
