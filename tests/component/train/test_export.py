@@ -26,7 +26,7 @@ from ciuic_trainer.data.dataset import read_manifest
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export.completion import CompletionExport
 from ciuic_trainer.export.description import describe_model
-from ciuic_trainer.export.source_tensors import Weight, add_update
+from ciuic_trainer.export.source_tensors import Weight
 from ciuic_trainer.export.writer import write_model
 from ciuic_trainer.model.build import build_transformers_config
 from ciuic_trainer.model.weight_files import INDEX, LocalWeightFiles
@@ -309,11 +309,3 @@ def test_source_without_an_index_is_read_for_further_tensors(tmp_path: Path) -> 
     assert description.needs_source(shapes)
     description.source_names = {part.name for parts in description.map_tensors(shapes).values() for part in parts}
     assert not description.needs_source(shapes)
-
-
-@pytest.mark.parametrize(("update", "warnings"), [(0.0, 0), (1e-3, 1), (0.1, 0)])
-def test_merge_warns_if_it_rounds_the_update_away(
-    update: float, warnings: int, recwarn: pytest.WarningsRecorder
-) -> None:
-    add_update(torch.ones(4), torch.full((4,), update), torch.bfloat16)
-    assert len(recwarn) == warnings

@@ -50,8 +50,23 @@ def test_two_ranks_match_bitsandbytes_resume_exactly_and_export(
 
     # The merge compares the source with the digest of the frozen weights, which must include the quantized ones.
     call(context, export_checkpoint, [str(tmp_path / "run"), str(tmp_path / "merged")])
-    error, change = call(context, compare_exports, model, tmp_path / "adapter", tmp_path / "merged")
+    error, change = call(context, compare_exports, model, tmp_path / "adapter", tmp_path / "merged", True)
     assert error < 1e-5 < 0.05 < change
+
+
+def test_merge_rounds_the_layers_without_an_adapter_too(
+    context: ForkServerContext, model: Path, data: Path, tmp_path: Path
+) -> None:
+    lora = LORA | {"quantize": True, "targetModules": ["o_proj"]}
+    export = {"path": str(tmp_path / "merged"), "format": "Merged", "dtype": "fp32"}
+    with job(
+        context, tmp_path / "job", describe_training(model, data, lora=lora, export=export), memory_every=2
+    ) as running:
+        run(running)
+        commit_snapshot(running, CheckpointId(STEPS, 1), tmp_path / "run")
+    call(context, export_checkpoint, [str(tmp_path / "run"), str(tmp_path / "adapter"), "--adapter"])
+    error, change = call(context, compare_exports, model, tmp_path / "adapter", tmp_path / "merged", True)
+    assert error < 1e-5 < 0.01 < change
 
 
 def save_peft_adapter(model: Path, directory: Path, options: dict[str, Any]) -> None:

@@ -43,7 +43,7 @@ from ciuic_trainer.export.adapters import merge_adapters, write_adapters
 from ciuic_trainer.export.description import Description, describe_model
 from ciuic_trainer.export.source_tensors import STORED_DTYPES, Weight
 from ciuic_trainer.export.writer import write_model
-from ciuic_trainer.model.trainable import compute_source_digest
+from ciuic_trainer.model.trainable import compute_source_digest, get_digest_dtype
 from ciuic_trainer.model.weight_files import WeightFiles
 from ciuic_trainer.pretrained.source import ModelReader
 from ciuic_trainer.storage import LocalFolder
@@ -153,7 +153,8 @@ def _write_export(options: argparse.Namespace, run: CheckpointRepository, manife
             source = pretrained.open_weights()
             _verify_source(source, description, shapes.keys(), metadata.frozen_digest)
             if lora:
-                weights = merge_adapters(weights, lora, description.dtype)
+                training_dtype = get_digest_dtype(metadata.frozen_digest or "float32")
+                weights = merge_adapters(weights, lora, description, training_dtype)
         if lora and options.adapter:
             written = write_adapters(LocalFolder(staging), description, weights, lora, options.dtype, provenance)
         else:
@@ -166,7 +167,7 @@ def _write_export(options: argparse.Namespace, run: CheckpointRepository, manife
     else:
         content = str(description.dtype).removeprefix("torch.")
     if lora and lora.quantize and not options.adapter:
-        content += ", merged into the original weights instead of the 4-bit ones"
+        content += ", merged into the values of the 4-bit weights"
     counted = "trained parameters" if lora else "parameters"
     return f"{parameters:,} {counted}, {written:,} bytes of {content}"
 

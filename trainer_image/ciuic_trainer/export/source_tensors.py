@@ -8,7 +8,6 @@ needs, and has no access to the files. `_bind` reads them once per entry on ever
 the result.
 """
 
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -32,7 +31,6 @@ STORED_DTYPES = {
 }
 
 Tensors = dict[str, torch.Tensor]
-MAX_ROUNDED_FRACTION = 0.25
 
 
 class Weight(NamedTuple):
@@ -45,8 +43,8 @@ class Weight(NamedTuple):
     """Returns the values on the CPU, with the given dtype and any shape."""
     skip: Callable[[], object] | None = None
     """Runs the same collectives as `load`, on a rank that does not need the values. The default is `load` itself."""
-    is_update: bool = False
-    """If true, `load` returns fp32 values that are added to those of the source, and the sum has the given dtype."""
+    merge: Callable[[torch.Tensor, torch.Tensor], torch.Tensor] | None = None
+    """If set, it computes the weight from the matrix of the source and the result of `load`, which are both fp32."""
 
 
 class Entry(NamedTuple):
@@ -155,12 +153,13 @@ def _describe_trained(
 
     def build(inputs: Tensors) -> Tensors:
         tensors = {}
-        pieces = torch.split(weight.load().flatten(), [part.elements for part in parts])
+        whole = weight.load()
+        if weight.merge is not None:
+            original = torch.cat([_decode(part.name, inputs, stored, description).float().flatten() for part in parts])
+            whole = weight.merge(original.view(weight.shape), whole).to(weight.dtype)
+        pieces = torch.split(whole.flatten(), [part.elements for part in parts])
         for part, values in zip(parts, pieces, strict=True):
             tensors[part.name] = values.reshape(part.shape)
-            if weight.is_update:
-                original = _decode(part.name, inputs, stored, description).float()
-                tensors[part.name] = add_update(original, tensors[part.name], weight.dtype)
             if part.name not in scales:
                 continue
             scale = scales[part.name]
@@ -173,21 +172,8 @@ def _describe_trained(
                 tensors[part.name], tensors[scale] = quantize(matrix, description.get_block(), powers_of_two, dtype)
         return tensors
 
-    originals = _select_with_scales([part.name for part in parts], stored) if weight.is_update else {}
+    originals = _select_with_scales([part.name for part in parts], stored) if weight.merge else {}
     return _Recipe(size_bytes, originals, build, weight.skip or weight.load)
-
-
-def add_update(original: torch.Tensor, update: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """Return the sum of two fp32 tensors of the same shape as `dtype`, and warn if that loses much of the update."""
-    exact = original + update
-    rounded = exact.to(dtype)
-    if (rounded - exact).norm() > MAX_ROUNDED_FRACTION * update.norm() > 0:
-        warnings.warn(
-            f"Merging into {dtype} rounds away much of what the adapters have learned. For an exact result, export"
-            " the checkpoint with --adapter or --dtype fp32.",
-            stacklevel=1,
-        )
-    return rounded
 
 
 def _describe_untrained(name: str, stored: Mapping[str, _Stored], description: Description) -> _Recipe:
