@@ -59,7 +59,7 @@ from ciuic_trainer.optim.param_groups import build_parameter_groups
 from ciuic_trainer.pretrained.source import Pretrained
 
 
-def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Device) -> dict[str, Any]:
+def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Device, world_size: int) -> dict[str, Any]:
     """Build the DeepSpeed configuration.
 
     The trainer, not DeepSpeed, controls gradient accumulation and the learning rate.
@@ -87,12 +87,12 @@ def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Devic
             "stage3_param_persistence_threshold": 0,  # Shard all parameters, including small ones.
             "stage3_max_reuse_distance": BUCKET_ELEMENTS,  # The default keeps up to 1e9 elements gathered.
             "memory_efficient_linear": False,  # It would not free the weights of experts, unlike recomputation.
-            **_build_zero_overrides(training),
+            **_build_zero_overrides(training, world_size),
         },
     }
 
 
-def _build_zero_overrides(training: Training) -> dict[str, Any]:
+def _build_zero_overrides(training: Training, world_size: int) -> dict[str, Any]:
     """Return the job's ZeRO settings, translated for the stage 3 engine."""
     zero = training.deepspeed_config().resolve_zero(training.model.dimensions().hidden_size)
     given = zero.model_dump(exclude_none=True, exclude={"stage", "offload_param", "offload_optimizer"})
@@ -100,7 +100,7 @@ def _build_zero_overrides(training: Training) -> dict[str, Any]:
     for key, offload in (("offload_param", zero.offload_param), ("offload_optimizer", zero.offload_optimizer)):
         if offload.device is not OffloadDevice.NONE:  # NVMe is CPU offload into memory-mapped files.
             overrides[key] = {"device": "cpu", "pin_memory": offload.pin_memory}
-    if keeps_weights_gathered(training):
+    if keeps_weights_gathered(training, world_size):
         overrides["stage3_param_persistence_threshold"] = sys.maxsize
     return overrides
 
@@ -117,7 +117,7 @@ def build_engine(
     If `fresh` is false, the trained weights are placeholders that the caller must overwrite from a checkpoint.
     """
     import_lazy_modules()
-    config = build_deepspeed_config(training, precision.dtype, device)
+    config = build_deepspeed_config(training, precision.dtype, device, torch.distributed.get_world_size())
     model = _build_model(training, device, precision.dtype, pretrained, config)
     continued = pretrained.adapter if pretrained else None
 

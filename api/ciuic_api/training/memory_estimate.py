@@ -179,7 +179,7 @@ def estimate_memory(training: Training, world_size: int, *, cpu: bool, dense_mas
     if zero.zero_hpz_partition_size > 1:
         weights += partitioned // zero.zero_hpz_partition_size * element_bytes
     trainable = training.count_trainable_parameters(model.parameters)
-    if keeps_weights_gathered(training):  # A single rank uses its frozen weights in place.
+    if keeps_weights_gathered(training, world_size):  # A single rank uses its frozen weights in place.
         weights += (partitioned if world_size > 1 else trainable) * element_bytes
     trained_share = math.ceil(trainable / world_size)
     gradients = trained_share * GRADIENT_BYTES
@@ -211,7 +211,7 @@ def estimate_memory(training: Training, world_size: int, *, cpu: bool, dense_mas
     peak_parameters, activations = _estimate_pass(training, element_bytes, has_mask=has_mask, cpu=cpu)
     gathered = min(peak_parameters, trainable) * element_bytes
     is_remote = world_size > 1 or zero.offload_param.device is not OffloadDevice.NONE
-    if is_remote and not keeps_weights_gathered(training):
+    if is_remote and not keeps_weights_gathered(training, world_size):
         gathered += peak_parameters * element_bytes
     gathered += quantized // model.layers // 3 * element_bytes  # The largest matrix of a layer is dequantized.
 
@@ -273,7 +273,7 @@ def _estimate_kept_bytes(training: Training, element_bytes: int, layer_bytes: in
     if cpu and training.model.get_preset():  # CPUs have no fused kernel for latent attention, so its scores are kept.
         scores = count_micro_batch_tokens(training) * training.get_sequence_length()
         layer_bytes += scores * training.model.architecture().num_attention_heads * 4
-    if not keeps_weights_gathered(training):  # Autograd keeps views of the gathered weights, so ZeRO cannot free them.
+    if _needs_partitioned_weights(training):  # Autograd keeps views of the gathered weights, so ZeRO cannot free them.
         layer_bytes += model.layer_parameters * element_bytes
     return model.layers * layer_bytes
 
@@ -487,16 +487,21 @@ def _fits(training: Training, world_size: int, budget: MemoryBudget) -> bool:
     return not budget.subtract_margin().describe_exceeded_limits(needed.device, needed.on_host)
 
 
-def keeps_weights_gathered(training: Training) -> bool:
+def keeps_weights_gathered(training: Training, world_size: int) -> bool:
     """Return whether each rank holds all weights from one update to the next, instead of gathering each layer."""
-    zero = training.zero()
-    if zero.stage < 3:
+    if training.zero().stage < 3:
         return True
-    is_offloaded = zero.offload_param.device is not OffloadDevice.NONE
-    if is_offloaded or training.expert_parallel > 1 or zero.zero_hpz_partition_size > 1:
+    if _needs_partitioned_weights(training):
         return False
-    # Without recomputation, autograd holds all weights anyway.
-    return training.activation_checkpointing is ActivationCheckpointing.DISABLED
+    # A single rank holds the frozen weights anyway, and without recomputation, autograd holds all of them.
+    has_whole_model = training.lora is not None and world_size == 1
+    return has_whole_model or training.activation_checkpointing is ActivationCheckpointing.DISABLED
+
+
+def _needs_partitioned_weights(training: Training) -> bool:
+    zero = training.zero()
+    is_offloaded = zero.offload_param.device is not OffloadDevice.NONE
+    return zero.stage == 3 and (is_offloaded or training.expert_parallel > 1 or zero.zero_hpz_partition_size > 1)
 
 
 def _with_stage_3(training: Training, offloads: dict[str, dict[str, str]]) -> Training:

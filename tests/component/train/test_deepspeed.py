@@ -265,7 +265,7 @@ def build_scaler_settings(fp16: dict[str, float]) -> dict[str, float]:
     from ciuic_trainer.engine_builder import build_deepspeed_config
 
     fields = Training.model_validate({"steps": 1, "deepspeed": {"fp16": {"enabled": True, **fp16}}}).resolve(2)
-    deepspeed_config = build_deepspeed_config(fields, torch.float16, Device(torch.device("cpu"), torch.cpu, "gloo"))
+    deepspeed_config = build_deepspeed_config(fields, torch.float16, Device(torch.device("cpu"), torch.cpu, "gloo"), 2)
     assert not deepspeed_config["bf16"]["enabled"]
     config = DeepSpeedFP16Config(**deepspeed_config["fp16"])
     assert config.enabled

@@ -134,7 +134,7 @@ def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
     device = Device(torch.device("cpu"), torch.cpu, "gloo")
     training = Training.model_validate({"steps": 1, "deepspeed": {"fp16": {"enabled": True}}}).resolve(2)
     chosen = choose_precision(training, device)
-    return chosen.name, build_deepspeed_config(training, chosen.dtype, device)["fp16"]["enabled"], chosen.warnings
+    return chosen.name, build_deepspeed_config(training, chosen.dtype, device, 1)["fp16"]["enabled"], chosen.warnings
 
 
 def test_unsupported_fp16_falls_back_with_a_warning(context: ForkServerContext) -> None:
