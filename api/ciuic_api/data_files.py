@@ -1,8 +1,10 @@
 """Decides which files a path of raw training data names. The trainer reads them, and the client compares them."""
 
 import glob
+import os
 import re
 from collections.abc import Collection
+from functools import cache
 from pathlib import Path, PurePosixPath
 
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".zstd": "zstd"}
@@ -14,6 +16,9 @@ DATASET_METADATA = ("dataset_info.json", "dataset_dict.json", "state.json")
 """The datasets library writes these beside the data."""
 TABLE_SUFFIXES = (".parquet", *SECONDARY_SUFFIXES)
 DATA_SUFFIXES = (*JSON_SUFFIXES, *TABLE_SUFFIXES, ".txt", *TOKEN_SUFFIXES)
+RUN_MARKERS = (("places", "state"), ("attempts", "claims"))
+"""The directory of the local runs has the first two entries, and a run in a store the others."""
+MODEL_MARKERS = (("config.json", "tokenizer_config.json"), ("adapter_config.json",))
 WILDCARD = re.compile(r"[*?\[]")
 
 
@@ -30,11 +35,23 @@ def list_data_files(path: str) -> list[str]:
     """List a file, the data files below a directory, or the files that match a pattern, in the order of reading."""
     if Path(path).is_dir():
         files = [file for file in Path(path).rglob("*") if is_data_file(str(file.relative_to(path)))]
-        return drop_secondary_files(sorted(str(file) for file in files if not file.is_dir()))
+        return drop_secondary_files(_select_files(files, Path(path)))
     if WILDCARD.search(path) and not Path(path).exists():
         names = glob.glob(path, recursive=True)  # noqa: PTH207 - the pattern is absolute
-        return sorted(str(Path(name)) for name in names if not Path(name).is_dir())
+        return _select_files(list(map(Path, names)), Path(WILDCARD.split(path)[0] + "*").parent)
     return [str(Path(path))]
+
+
+def _select_files(paths: list[Path], base: Path) -> list[str]:
+    """Sort the files, and leave out those of the runs and models below `base`, whose JSON files are no records."""
+    is_excluded = cache(lambda directory: has_markers(base / directory, (*RUN_MARKERS, *MODEL_MARKERS)))
+    files = [path for path in paths if not any(map(is_excluded, path.relative_to(base).parents[:-1]))]
+    return sorted(str(file) for file in files if not file.is_dir())
+
+
+def has_markers(directory: Path, markers: tuple[tuple[str, ...], ...]) -> bool:
+    """Return whether a directory has all the entries of one group."""
+    return any(all(os.path.lexists(directory / name) for name in group) for group in markers)
 
 
 def is_data_file(relative_path: str) -> bool:

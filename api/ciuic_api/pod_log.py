@@ -15,6 +15,8 @@ from typing import NamedTuple
 
 NOTICE_PREFIX = "notice from "
 """The built-in trainer begins a library's deprecation notice with this. Only the log shows such a line."""
+DETAIL_PREFIX = "detail: "
+"""It begins other lines with this that few people need before the first step. Only the log shows them, too."""
 AGENT_PREFIX = "[agent] "
 UNFINISHED_SUFFIX = " (updating)"
 LINES_PER_MARKER = 1000

@@ -16,7 +16,7 @@ from deepseekjob.errors import ClientError
 from .commands.options import Context, Kubeconfig, Namespace, expand_option_groups, print_version
 from .common.console import is_local, print_error, show_notices
 from .completion import complete
-from .views.help_pages import ClusterPage, MachinePage, MainPage, RunPage, StartPage
+from .views.help_pages import ClusterPage, FinetunePage, MachinePage, MainPage, RunPage
 
 COMMANDS = {
     "finetune": "finetune.fine_tune",
@@ -45,7 +45,7 @@ COMMANDS = {
     "version": "doctor.show_version",
 }
 """The function or the group of each subcommand, in the package `commands`."""
-PAGES = {"run": RunPage, "finetune": StartPage}
+PAGES = {"run": RunPage, "finetune": FinetunePage}
 
 
 def build_app(page: type[MainPage], names: Collection[str] = COMMANDS) -> typer.Typer:

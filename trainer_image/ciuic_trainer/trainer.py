@@ -52,7 +52,15 @@ from ciuic_trainer.checkpoints.snapshot import compute_state_digests
 from ciuic_trainer.checkpoints.state import TrainState, read_run_metadata
 from ciuic_trainer.data.batch_split import compute_rank_batch_sizes
 from ciuic_trainer.data.dataset import Split, TokenSplit
-from ciuic_trainer.data.epochs import Epoch, choose_defaults, count_total_steps, describe_settings, describe_short_run
+from ciuic_trainer.data.epochs import (
+    Epoch,
+    choose_defaults,
+    choose_weights,
+    count_total_steps,
+    describe_held_out,
+    describe_settings,
+    describe_short_run,
+)
 from ciuic_trainer.data.packing import Packer
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.data.sources import compute_data_digest, require_compatible_sources
@@ -82,6 +90,7 @@ from ciuic_trainer.optim.reduce_on_plateau import PlateauState, observe_loss, re
 from ciuic_trainer.optim.step_hook import OptimizerStepHook
 from ciuic_trainer.preparation.job_data import JobData, open_validation_data
 from ciuic_trainer.pretrained.source import RankModelReader, resolve_model, resolve_new_model
+from ciuic_trainer.pretrained.stop_token import require_trained_stop_token
 from ciuic_trainer.rank_setup import join_process_group, measure_available_memory, open_device, seed_everything
 
 from . import stop_request
@@ -147,6 +156,8 @@ class Trainer:
         self._setup_data()
         self._setup_model()
         self._verify_frozen_weights(restored)
+        if restored is None and self.pretrained is not None and self.data.stop_token is not None:
+            require_trained_stop_token(self.engine.module, self.data.stop_token, self.pretrained)
         self._setup_checkpoints()
         self._setup_stepper()
         self._setup_monitoring()
@@ -161,7 +172,8 @@ class Trainer:
         self._setup_evaluation()
         training = self.training
         samples_per_step = self.stepper.samples_per_step(training.get_micro_steps())
-        apply_spec_changes(self.state, training, self.env.skips, samples_per_step, self.evaluation.samples)
+        weights = choose_weights(self.samples, training)
+        apply_spec_changes(self.state, training, weights, self.env.skips, samples_per_step, self.evaluation.samples)
         self.last_batch_size = samples_per_step
         self.order = build_sample_order(self.samples.sizes, training.seed, self.state.mixture)
         self._resolve_steps()
@@ -249,7 +261,7 @@ class Trainer:
             return resolve_new_model(training)
         with progress.phase(Phase.DATA):
             self.pretrained = RankModelReader(self.env).open(training.model, restored)
-            self.log.info(f"model: {self.pretrained.describe()}")
+            self.log.detail(f"model: {self.pretrained.describe()}")
             return resolve_model(training, self.pretrained)
 
     def _open_data(self, unresolved: Training, restored: RunMetadata | None) -> Training:
@@ -269,7 +281,7 @@ class Trainer:
             training = unresolved.resolve(world_size, self.defaults)
         self.validation = open_validation_data(training, model_dir, self.env, self.log.info)
         if training.eval.is_enabled and self.validation is None and not self._has_held_out_records():
-            self.log.info("data: no records are held out, so the model is not evaluated")
+            self.log.detail("data: no records are held out, so the model is not evaluated")
             return training.without_evaluation()
         return training
 
@@ -290,7 +302,7 @@ class Trainer:
             return
         self.snapshot_buffers = layout.buffers
         host_bytes = budget.sum_host_bytes(needed) + layout.memory_bytes
-        self.log.info(
+        self.log.detail(
             f"host memory: about {format_bytes(host_bytes)} of {format_bytes(budget.host)} per rank, with {layout}"
         )
         if env.rank == 0 and (shortage := budget.describe_snapshot_shortage(needed)):
@@ -357,9 +369,9 @@ class Trainer:
             self.sender.send(SettingsResolved(self.env.rank, settings))
         epoch_steps = math.ceil(samples / batch_size)
         self.progress.set_epoch(records=samples if self.epoch.has_records else 0, steps=epoch_steps)
-        self.log.info(self.epoch.describe(batch_size))
+        self.log.info(self.epoch.describe(batch_size) + describe_held_out(self.sources))
         if self.training.epochs is not None:
-            self.log.info(f"training.epochs = {self.training.epochs:g} ends at step {steps:,}")
+            self.log.detail(f"training.epochs = {self.training.epochs:g} ends at step {steps:,}")
             if self.env.rank == 0 and (warning := describe_short_run(self.training)):
                 self._warn(WarningReason.WARMUP_TOO_LONG, warning)
 
@@ -372,7 +384,7 @@ class Trainer:
             self.engine = build_engine(self.training, self.device, precision, self.pretrained, self.env.restore is None)
         module = self.engine.module
         if self.pretrained is not None and (names := list_parameters_without_gradient(module)):
-            self.log.info(f"model: {len(names)} tensors can get no gradient, so they are frozen, such as {names[0]}")
+            self.log.detail(f"model: {len(names)} tensors can get no gradient, so they are frozen, such as {names[0]}")
         self.precision = get_effective_precision(precision, module)
         self.parameter_count, self.trainable_count = count_parameters(module)
         end_token = self.sources[0].manifest.end_token
@@ -398,7 +410,7 @@ class Trainer:
         if self.pretrained is not None and find_biased_routers(self.engine.module):
             rate = balance.bias_update_rate
             effect = f"move by {rate:g} in each step" if rate else "stay fixed"
-            self.log.info(f"model: the published router biases {effect}; see training.model.biasUpdateRate")
+            self.log.detail(f"model: the published router biases {effect}; see training.model.biasUpdateRate")
         compute_timer = ComputeTimer(self.engine, self.device)
         speeds = None
         if self.training.rank_weights is not None and self.training.rank_weights.mode is RankWeightsMode.AUTO:
@@ -607,11 +619,11 @@ class Trainer:
     def _warn(self, reason: str, message: str) -> None:
         self.sender.send(RankWarning(self.env.rank, reason, message))
         self.log.record("warning", reason=reason, message=message)
-        self.log.info(message)
+        self.log.info(f"warning: {message}")
 
     def _log_memory_estimate(self, memory: Estimate) -> None:
         training = self.training
-        self.log.info(
+        self.log.detail(
             f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()},"
             f" sequence length {training.get_sequence_length()}"
             f" and activationCheckpointing: {training.activation_checkpointing or 'Always'}"
@@ -644,12 +656,13 @@ class Trainer:
         )
         origin = f"continues after step {step} ({env.restore})" if env.restore else "starts at step 0"
         ranks = format_count(env.world_size, f"{self.device.torch.type} rank")
-        self.log.info(f"attempt {env.attempt}: {self.parameter_count:,} parameters on {ranks}, {origin}")
+        write = self.log.info if env.restore else self.log.detail
+        write(f"attempt {env.attempt}: {self.parameter_count:,} parameters on {ranks}, {origin}")
         if self.trainable_count != self.parameter_count:
             kind = "adapter parameters" if self.training.lora else "parameters"
-            self.log.info(f"model: {self.trainable_count:,} {kind} are trained, and the rest is frozen")
+            self.log.detail(f"model: {self.trainable_count:,} {kind} are trained, and the rest is frozen")
         if quantized := count_quantized_weights(self.engine.module):
-            self.log.info(f"model: {quantized / self.parameter_count:.0%} of the frozen weights are held in 4 bits")
+            self.log.detail(f"model: {quantized / self.parameter_count:.0%} of the frozen weights are held in 4 bits")
         profile = self.training.profile
         if profile is not None and profile.from_step <= step:
             self.log.info(
@@ -703,10 +716,15 @@ class Trainer:
 
 
 def apply_spec_changes(
-    state: TrainState, training: Training, skips: Sequence[Skip], samples_per_step: int, held_out_samples: int
+    state: TrainState,
+    training: Training,
+    weights: Sequence[int],
+    skips: Sequence[Skip],
+    samples_per_step: int,
+    held_out_samples: int,
 ) -> None:
     """Update restored state for spec edits and rollbacks that happened after the checkpoint was written."""
-    mixture = state.mixture.with_weights(training.data.weights(), state.consumed_samples)
+    mixture = state.mixture.with_weights(weights, state.consumed_samples)
     is_far_noisier = samples_per_step * BATCH_SHRINK_LIMIT < state.samples_per_step
     if mixture != state.mixture or is_far_noisier:
         state.mixture = mixture

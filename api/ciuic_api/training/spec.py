@@ -107,8 +107,9 @@ class Source(Schema):
     revision: HubName = None
     """The branch, tag or commit of a dataset ID."""
     columns: Columns | None = None
-    weight: Annotated[int, bounded(0, 1000)] = 1
-    """The relative sampling weight of this dataset in the mixture. 0 disables it."""
+    weight: Annotated[int | None, bounded(0, 1000)] = None
+    """The relative sampling weight of this dataset in the mixture. 0 disables it, and the default is 1. If no source of
+    a fine-tune has a weight, each epoch has every record once."""
 
     def is_on_hub(self) -> bool:
         return not self.path.startswith(("/", "s3://"))
@@ -163,7 +164,7 @@ class Data(Schema):
             "training.data.path has no effect when sources is set; move it into sources or remove it",
         ),
         cel(
-            "!has(self.sources) || self.sources.exists(s, s.weight > 0)",
+            "!has(self.sources) || self.sources.exists(s, !has(s.weight) || s.weight > 0)",
             "training.data.sources needs a weight above 0; raise one of them",
         ),
         cel(
@@ -217,7 +218,7 @@ class Data(Schema):
         return self.sources or (Source(path=self.path, subset=self.subset, split=self.split, revision=self.revision),)
 
     def weights(self) -> tuple[int, ...]:
-        return tuple(source.weight for source in self.all_sources())
+        return tuple(1 if source.weight is None else source.weight for source in self.all_sources())
 
     def paths(self) -> list[str]:
         """Return the path of each data source."""
@@ -256,7 +257,8 @@ class Evaluation(Schema):
 
     path: Annotated[str | None, data_path_field("training.eval.path")] = None
     """Validation data that replaces the held-out records, in the same format as `training.data.path`. Raw data is read
-    with the settings of `training.data`. To train on all records, also set `training.data.heldOutEvery` to 0."""
+    with the settings of `training.data`, and is never trained on, even if it is in the directory of that data. To train
+    on all records, also set `training.data.heldOutEvery` to 0."""
     split: HubName = None
     """The split of a dataset ID in `path`. Defaults to validation."""
     every_epochs: Annotated[float | None, bounded(0.001, 10**6)] = None
@@ -341,7 +343,7 @@ class Export(Schema):
     format: ExportFormat | None = None
     """`Adapter` is only the adapters of `lora`, in the format of the peft library. It is the default with `lora`,
     unless the job also changes `model.config` or the router biases. `Merged` is a complete model, with any adapters
-    added to its unquantized weights. `Disabled` turns the export off."""
+    added to the weights that they were trained on. `Disabled` turns the export off."""
     checkpoint: ExportCheckpoint | None = None
     """The weights to export. `Last`, the default, is the last step. `Best` is the checkpoint with the lowest evaluation
     loss. With `Best`, training waits for a running upload instead of skipping a better checkpoint."""

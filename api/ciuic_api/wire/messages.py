@@ -305,6 +305,7 @@ class WarningReason(enum.StrEnum):
     SNAPSHOT_MEMORY_LOW = "SnapshotMemoryLow"
     RECORDS_SKIPPED = "RecordsSkipped"
     COLUMNS_UNUSED = "ColumnsUnused"
+    DATA_PITFALL = "DataPitfall"
     DIVERGING = "Diverging"
     WARMUP_TOO_LONG = "WarmupTooLong"
     KERNEL_UNAVAILABLE = "KernelUnavailable"

@@ -442,7 +442,7 @@ spec:
                     - message: training.data.path has no effect when sources is set; move it into sources or remove it
                       rule: '!has(self.sources) || self.path == ''/opt/ciuic/data/kjv'''
                     - message: training.data.sources needs a weight above 0; raise one of them
-                      rule: '!has(self.sources) || self.sources.exists(s, s.weight > 0)'
+                      rule: '!has(self.sources) || self.sources.exists(s, !has(s.weight) || s.weight > 0)'
                     - message: training.data.heldOutEvery 1 leaves no records for training; set it to 0, or to 2 or more
                       rule: self.heldOutEvery != 1
                     - message: training.data.subset, split and revision apply only if the path next to them is a dataset ID;
@@ -589,8 +589,8 @@ spec:
                                   maxLength: 253
                             weight:
                               type: integer
-                              description: The relative sampling weight of this dataset in the mixture. 0 disables it.
-                              default: 1
+                              description: The relative sampling weight of this dataset in the mixture. 0 disables it, and
+                                the default is 1. If no source of a fine-tune has a weight, each epoch has every record once.
                               minimum: 0
                               maximum: 1000
                       tokenizer:
@@ -1137,8 +1137,8 @@ spec:
                       path:
                         type: string
                         description: Validation data that replaces the held-out records, in the same format as `training.data.path`.
-                          Raw data is read with the settings of `training.data`. To train on all records, also set `training.data.heldOutEvery`
-                          to 0.
+                          Raw data is read with the settings of `training.data`, and is never trained on, even if it is in
+                          the directory of that data. To train on all records, also set `training.data.heldOutEvery` to 0.
                         minLength: 1
                         maxLength: 1024
                         x-kubernetes-validations:
@@ -1255,8 +1255,8 @@ spec:
                         type: string
                         description: '`Adapter` is only the adapters of `lora`, in the format of the peft library. It is the
                           default with `lora`, unless the job also changes `model.config` or the router biases. `Merged` is
-                          a complete model, with any adapters added to its unquantized weights. `Disabled` turns the export
-                          off.'
+                          a complete model, with any adapters added to the weights that they were trained on. `Disabled` turns
+                          the export off.'
                         enum:
                         - Merged
                         - Adapter

@@ -9,10 +9,13 @@ import hashlib
 import json
 import os
 import re
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+import yaml
 
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import LABEL_WATCHDOG, OBJECT_NAME
@@ -28,14 +31,16 @@ from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.machine import Machine, find_root, require_linux
 from deepseekjob.cluster.store import build_store_settings
 from deepseekjob.errors import ClientError
-from deepseekjob.project.datasets import describe_local_inputs, is_local_data, is_local_model
+from deepseekjob.project.datasets import describe_local_inputs, is_local_data, is_local_model, read_chat_template
 from deepseekjob.project.manifest import choose_hardware, generate_name
 
-from .chat import find_export
+from .chat import find_export, require_supported_model
 from .options import ClusterOptions, Detach, DryRunOutput, StoreEndpoint, StorePath, StoreSecret
 from .run import start_task
 
 DIGEST_CHARACTERS = 6
+NEUTRAL_FIELDS = ("epochs", "learningRate.peak", "sequenceLength")
+"""Writing out the default of one of these must not begin another run."""
 _DIGEST_SUFFIX = re.compile(rf"-[0-9a-f]{{{DIGEST_CHARACTERS}}}$")
 _MODEL_PREFIX = re.compile(r"(?i)^deepseek-(?=r\d|v\d|coder)")
 
@@ -48,7 +53,8 @@ def fine_tune(
         ),
     ],
     data: Annotated[
-        str, typer.Argument(metavar="DATA", help="File or directory with records, or the ID or S3 URI of a dataset.")
+        list[str],
+        typer.Argument(metavar="DATA...", help="Files or directories with records, or IDs or S3 URIs of datasets."),
     ],
     *,
     qlora: Annotated[
@@ -64,6 +70,15 @@ def fine_tune(
     columns: Annotated[
         str | None,
         typer.Option(metavar="PURPOSE=COLUMN,...", help="Columns of the records, such as prompt=Q,response=A."),
+    ] = None,
+    evaluation: Annotated[
+        str | None, typer.Option("--eval", metavar="FILE", help="Records to evaluate on. They are never trained on.")
+    ] = None,
+    assignments: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set", metavar="FIELD=VALUE", help="Set a field of `training`, such as lora.rank=8. Repeatable."
+        ),
     ] = None,
     gpus: Annotated[
         int | None, typer.Option(min=0, max=64, help="Number of GPUs; 0 uses the CPU (default: 1 if there is one).")
@@ -89,26 +104,29 @@ def fine_tune(
     It uses one GPU, or CPUs if the cluster has none. Local files are uploaded. The same command continues the job, and
     other settings or records begin a new one.
     """
+    require_supported_model(model)
     if Path(model).is_file():
         raise ClientError(
             f"MODEL is {model}, which is a file; name the model or its directory first, and then the data"
         )
     if cluster_options.local and not Path(model).exists() and _is_run(model):
         model = str(find_export(Machine(find_root()), model))
+    paths = list(dict.fromkeys(map(_spell_data_path, data)))
+    files = {"path": paths[0]} if len(paths) == 1 else {"sources": [{"path": path} for path in paths]}
     training: Json = {
         "model": {"pretrained": _normalize_path(model) if is_local_model(model, Path.cwd()) else model},
-        "data": {"path": _normalize_path(data) if is_local_data(data, Path.cwd()) else data},
-        "lora": {"quantize": True} if qlora else {},
+        "data": files | {"heldOutEvery": 0},
+        "lora": {},
     }
-    if columns is not None:
-        training["data"]["columns"] = parse_columns(columns)
-    defaults = DEFAULTS[Kind.LORA]  # Writing one of them out must not begin another run.
-    if epochs is not None and epochs != defaults["epochs"]:
-        training["epochs"] = int(epochs) if epochs.is_integer() else epochs
-    if learning_rate not in (None, defaults["learningRate.peak"]):
-        training["learningRate"] = {"peak": learning_rate}
-    if sequence_length not in (None, defaults["sequenceLength"]):
-        training["sequenceLength"] = sequence_length
+    options = {
+        "lora.quantize": qlora or None,
+        "data.columns": parse_columns(columns) if columns is not None else None,
+        "epochs": int(epochs) if epochs is not None and epochs.is_integer() else epochs,
+        "learningRate.peak": learning_rate,
+        "sequenceLength": sequence_length,
+        "eval.path": _spell_data_path(evaluation) if evaluation is not None else None,
+    }
+    _apply_settings(training, _merge_settings(options, assignments or ()))
     spec = _choose_hardware(gpus, cluster_options) | {"training": training}
     metadata = {"name": name or _name_run(spec), "labels": {LABEL_WATCHDOG: "true"}}
     job = {"apiVersion": API_VERSION, "kind": KIND, "metadata": metadata, "spec": spec}
@@ -120,7 +138,7 @@ def fine_tune(
     )
     code = start_task(task, cluster_options, detach=detach, dry_run=dry_run, output=output, continues_stopped=True)
     if code == CONFIGURATION_EXIT_CODE:
-        print_hint("To set a field that has no option, add `--dry-run -o yaml > job.yaml`, and edit that file.")
+        print_hint("To set a field, use --set. For example, `--set lora.rank=8` sets training.lora.rank.")
     raise typer.Exit(code)
 
 
@@ -133,6 +151,60 @@ def parse_columns(text: str) -> dict[str, str]:
             f" {', '.join(Columns.model_fields)}"
         )
     return pairs
+
+
+def _merge_settings(options: Json, assignments: Sequence[str]) -> Json:
+    """Return the value of each dotted field that an option or --set gives. Raises ClientError."""
+    settings: Json = without_nulls(options)
+    for assignment in assignments:
+        field, value = _parse_assignment(assignment)
+        if settings.setdefault(field, value) != value:
+            raise ClientError(
+                f"--set {assignment} contradicts another option, which gives {settings[field]}; remove one"
+            )
+    return settings
+
+
+def _parse_assignment(text: str) -> tuple[str, Any]:
+    field, separator, value = text.partition("=")
+    field = field.strip().removeprefix("spec.").removeprefix("training.")
+    if not separator or not all(field.split(".")) or not value:
+        raise ClientError(f"--set is {text!r}; write FIELD=VALUE, as in lora.rank=8. The value null removes a field")
+    with suppress(ValueError):
+        return field, json.loads(value)  # YAML would take 1e-4 for a string.
+    if not value.startswith(("[", "{")) or value.startswith(("{{", "{%")):
+        return field, {"True": True, "False": False}.get(value, value)
+    try:
+        return field, yaml.safe_load(value)
+    except yaml.YAMLError as error:
+        raise ClientError(
+            f"--set {text} is not valid YAML; write a list as [a, b], and quote it for the shell"
+        ) from error
+
+
+def _apply_settings(training: Json, settings: Json) -> None:
+    """Write dotted fields into `training`. Raises ClientError."""
+    has_lora = settings.get("lora", {}) is not None
+    defaults = DEFAULTS[Kind.LORA if has_lora else Kind.FULL]
+    for field, value in sorted(settings.items(), key=lambda setting: setting[0].count(".")):
+        if field in NEUTRAL_FIELDS and value == defaults[field]:
+            continue
+        *parents, last = field.split(".")
+        owner = training
+        for parent in parents:
+            owner = owner.setdefault(parent, {})
+            if not isinstance(owner, dict):
+                raise ClientError(f"--set {field} names a field of {parent}, which has no fields; set {parent} itself")
+        if value is None:
+            owner.pop(last, None)
+        elif isinstance(value, dict) and isinstance(owner.get(last), dict):
+            owner[last] |= value
+        else:
+            owner[last] = value
+
+
+def _spell_data_path(text: str) -> str:
+    return _normalize_path(text) if is_local_data(text, Path.cwd()) else text
 
 
 def _is_run(name: str) -> bool:
@@ -160,6 +232,8 @@ def _choose_hardware(gpus: int | None, cluster_options: ClusterOptions) -> Json:
 
 
 def _name_run(spec: Json) -> str:
+    spec = copy.deepcopy(spec)
+    read_chat_template(spec["training"]["data"], Path.cwd())
     inputs = describe_local_inputs(spec["training"], Path.cwd())
     digest = hashlib.sha256(json.dumps([spec, sorted(inputs.values())], sort_keys=True).encode()).hexdigest()
     model = Path(spec["training"]["model"]["pretrained"])

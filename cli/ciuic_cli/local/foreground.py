@@ -14,7 +14,7 @@ from rich.text import Text
 
 from ciuic_agent.reaper import Reaper
 from ciuic_api.plurals import format_count
-from ciuic_api.pod_log import AGENT_PREFIX, NOTICE_PREFIX, parse_line
+from ciuic_api.pod_log import AGENT_PREFIX, DETAIL_PREFIX, NOTICE_PREFIX, parse_line
 from ciuic_api.status.job import State
 from ciuic_api.training.spec import EXPORT_DIRECTORY, ExportFormat
 from ciuic_cli.common.console import err, out, print_hint, print_line
@@ -79,9 +79,8 @@ def _announce(run: Run) -> None:
     spec = run.job.spec
     hardware = "the CPU" if spec.accelerator == "cpu" else format_count(spec.ranks_per_node, "GPU")
     err.print(Text(f"{verb} run {run.name} on {hardware}. Ctrl+C saves and stops it.", "bold"), soft_wrap=True)
-    print_hint(f"State and log: {run.directory.path}")
-    if run.location is not None:
-        print_hint(f"Checkpoints and results: {run.location.uri}")
+    place = f"Checkpoints and results: {run.location.uri}  " if run.location is not None else ""
+    print_hint(f"{place}Details: deepseekjob logs {run.name}")
 
 
 def _handle_signals(runner: Runner) -> list[int]:
@@ -123,7 +122,7 @@ def _show_output(runner: Runner, result: Future[None], run: Run, signals: list[i
                 line = parse_line(runner.lines.get(), 0.0, None, 0, None)
                 if line.rank == 0:
                     unfinished = [Text.from_ansi(line.text, no_wrap=True)] if line.is_unfinished else []
-                if not line.is_unfinished and not line.text.startswith((AGENT_PREFIX, NOTICE_PREFIX)):
+                if not line.is_unfinished and not line.text.startswith((AGENT_PREFIX, DETAIL_PREFIX, NOTICE_PREFIX)):
                     texts.append(f"[rank {line.rank}] {line.text}" if line.rank else line.text)
             if texts and out.is_terminal and err.is_terminal:
                 err.print(Text.from_ansi("\n".join(texts)), soft_wrap=True)

@@ -7,7 +7,7 @@ status and the alerts keep the full cause.
 import shlex
 import signal
 
-from ciuic.ipc.processes import ShellEffect
+from ciuic.protocol.records import ShellEffect
 from ciuic_api import signatures
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason

@@ -26,7 +26,8 @@ import msgspec
 
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import Fact
-from ciuic.ipc.processes import ProcessRole, ShellEffect
+from ciuic.ipc.processes import ProcessRole
+from ciuic.protocol.records import ShellEffect
 from ciuic_agent.command_state import CommandState, read_state
 from ciuic_agent.guest import GuestAgent
 from ciuic_agent.reaper import Reaper

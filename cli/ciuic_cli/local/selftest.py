@@ -34,12 +34,12 @@ from deepseekjob.cluster.job_summary import JobSummary, read_preflight
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.machine import Machine, require_trainer
 from deepseekjob.errors import ClientError
-from deepseekjob.project.datasets import ADAPTER_FILE
 
 from .manifest import LocalJob, build_local_job
 from .run import open_run
 from .runner import Runner
 
+ADAPTER_FILE = "adapter_model.safetensors"
 NAME = "selftest"
 PACKAGES = ("deepseekjob", "torch", "deepspeed", "transformers", "peft", "bitsandbytes")
 GPU_ANSWER_TOKENS = 990

@@ -2,6 +2,7 @@
 
 import copy
 import re
+from collections.abc import Mapping
 from typing import Any
 
 from typer.core import TyperCommand, TyperGroup, TyperOption
@@ -61,6 +62,18 @@ RUN_EQUIVALENTS = {
     "--job-name": "--name NAME",
 }
 """The advice for each option that people know from other tools."""
+FINETUNE_EQUIVALENTS = {
+    **dict.fromkeys(("--lora-rank", "--lora-r", "--rank"), "--set lora.rank=N"),
+    "--lora-alpha": "--set lora.alpha=N",
+    **dict.fromkeys(("--lora-target", "--target-modules"), "--set 'lora.targetModules=[q_proj, v_proj]'"),
+    "--batch-size": "--set accumulation.steps=N for N records on each GPU in a step",
+    "--per-device-train-batch-size": "--set microBatchSize=N",
+    "--gradient-accumulation-steps": "--set accumulation.steps=N",
+    "--output-dir": "--set export.path=DIRECTORY for the adapter, or --store DIRECTORY for the checkpoints too",
+    "--on-invalid": "--set data.onInvalid=Skip",
+    "--num-train-epochs": "--epochs N",
+    **dict.fromkeys(("--cutoff-len", "--max-length"), "--sequence-length N"),
+}
 
 
 def list_examples(place: Place, page: str) -> list[str]:
@@ -108,16 +121,22 @@ class MachinePage(MainPage):
 class StartPage(TyperCommand):
     """A command that starts a job, with advice for options that other tools have."""
 
+    equivalents: Mapping[str, str] = RUN_EQUIVALENTS
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         try:
             return super().parse_args(ctx, args)
         except Exception as error:  # Its class is that of Click or, in later versions, of Typer.
             name = getattr(error, "option_name", "")
-            advice = RUN_EQUIVALENTS.get(name, "")
+            advice = self.equivalents.get(name) or self.equivalents.get(name.replace("_", "-"), "")
             shown = [option.opts[0] for option in self.params if not getattr(option, "hidden", False)]
             if advice and (not advice.startswith("--") or advice.split()[0] in shown):
                 ctx.fail(f"There is no option {name}. Use {advice}.")
             raise
+
+
+class FinetunePage(StartPage):
+    equivalents = RUN_EQUIVALENTS | FINETUNE_EQUIVALENTS
 
 
 class RunPage(StartPage):

@@ -114,7 +114,7 @@ MACHINE = Place(
         "finetune": (
             "finetune deepseek-ai/DeepSeek-R1-Distill-Qwen-7B my-data.jsonl --qlora",
             "finetune HuggingFaceTB/SmolLM2-135M-Instruct qa.csv --columns prompt=Question,response=Answer",
-            "finetune ./my-adapter more-data.jsonl --epochs 1",
+            "finetune ./my-adapter more-data.jsonl --eval test.jsonl --set lora.dropout=0.1",
             "finetune Qwen/Qwen3-8B my-data.jsonl --dry-run -o yaml",
         ),
         "chat": ("chat my-run", "chat ./my-adapter --temperature 0"),
@@ -166,7 +166,7 @@ MACHINE = Place(
         " records begin a new one.",
         "finetune model": "Hugging Face ID, modelscope://OWNER/NAME, the directory of a model or an adapter, or the"
         " name of an earlier run.",
-        "chat name": "Name of a run, or the directory of an exported model or adapter.",
+        "chat name": "Name of a run, or the ID or the directory of a model or an adapter.",
         "run": "Run a command or a job file in the foreground, and restart it after a crash or a hang.\n\nCtrl+C stops"
         " it, and the same command with the run's --name continues it. The exit code is that of the command.",
         "run command": "The command to run, after --.",

@@ -9,6 +9,7 @@ so it is stored in chunks that jobs share. Unlike for code, .gitignore does not 
 """
 
 import hashlib
+import json
 import os
 import posixpath
 import re
@@ -27,7 +28,7 @@ from typing import NamedTuple
 import msgspec
 
 from ciuic.protocol.units import format_bytes
-from ciuic_api.data_files import list_data_files
+from ciuic_api.data_files import RUN_MARKERS, has_markers, list_data_files
 from ciuic_api.names import WORKSPACE_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.spec.checkpoint import S3_URI_PATTERN
@@ -52,7 +53,8 @@ GROUP_FILES = 1024
 REPORT_SECONDS = 10.0
 SETTLED_SECONDS = 2.0
 """A file that was changed more recently could change again without getting another time, so its hash is not cached."""
-ADAPTER_FILE = "adapter_model.safetensors"
+MODEL_FILES = ("*.safetensors", "config.json", "tokenizer*", "chat_template.*")
+"""These files of a model or an adapter decide what a run learns."""
 SKIPPED_NAMES = (".git", ".DS_Store", "__pycache__")
 _DATA_FILE = re.compile(r".*\.(jsonl?|parquet|csv|txt|gz|zst)")
 
@@ -226,22 +228,35 @@ def is_local_model(value: str, base: Path) -> bool:
 
 
 def describe_local_inputs(training: Json, base: Path) -> dict[str, str]:
-    """Return a digest of the content of each local dataset and of an adapter to start from, by the absolute path.
+    """Return a digest of the content of each local dataset and of a local model, by the absolute path.
 
     A dataset counts with the files that the trainer reads. Unchanged files are not read again.
     """
-    paths = [block["path"] for _, block in list_data_blocks(training) if "://" not in block["path"]]
-    if pretrained := (training.get("model") or {}).get("pretrained"):
-        paths.append(f"{pretrained}/{ADAPTER_FILE}")
     digests = {}
-    for path in (_resolve_local_path(base, text) for text in paths):
-        with suppress(OSError):  # It is on a hub, or the trainer reports it.
-            digests[str(path)] = _compute_content_digest(path)
+    for _, block in list_data_blocks(training):
+        if "://" not in block["path"]:
+            path = _resolve_local_path(base, block["path"])
+            with suppress(OSError):  # It is on a hub, or the trainer reports it.
+                digests[str(path)] = _compute_content_digest(path, list(map(Path, list_data_files(str(path)))))
+    return digests | describe_local_model(training, base)
+
+
+def describe_local_model(training: Json, base: Path) -> dict[str, str]:
+    """Return the digest of a local model, or those of a local adapter and its base model, by the absolute path."""
+    names = [(training.get("model") or {}).get("pretrained")]
+    with suppress(OSError, ValueError, TypeError, KeyError):
+        adapter = _resolve_local_path(base, f"{names[0]}/adapter_config.json")
+        names.append(json.loads(adapter.read_bytes())["base_model_name_or_path"])
+    digests = {}
+    for directory in (_resolve_local_path(base, name) for name in names if name and isinstance(name, str)):
+        with suppress(OSError):  # The trainer reports it.
+            if files := sorted(file for pattern in MODEL_FILES for file in directory.glob(pattern)):
+                digests[str(directory)] = _compute_content_digest(directory, files)
     return digests
 
 
-def _compute_content_digest(source: Path) -> str:
-    files = {path: path.stat() for path in map(Path, list_data_files(str(source)))}
+def _compute_content_digest(source: Path, paths: Sequence[Path]) -> str:
+    files = {path: path.stat() for path in paths}
     progress = _Progress(f"Reading {source}", sum(status.st_size for status in files.values()))
 
     def hash_file(path: Path) -> str:
@@ -268,12 +283,18 @@ def _replace_training_files(training: Json, base: Path, plan: DatasetPlan) -> di
     model = training.get("model") or {}
     if not model.get("pretrained", "/").startswith("/") and is_local_model(model["pretrained"], base):
         files.append(("training.model.pretrained", model, "pretrained", _resolve_local_path(base, model["pretrained"])))
-    for name, owner, key, local in files:
+    uploaded: dict[Path, str] = {}
+    for name, owner, key, local in sorted(files, key=lambda file: len(file[3].parts)):
+        # The trainer recognizes a validation file in the directory of its data only by the path.
+        parent = next((parent for parent in local.parents if parent in uploaded), None)
+        if parent is not None and name == "training.eval.path" and local.exists():
+            owner[key] = f"{uploaded[parent]}/{local.relative_to(parent).as_posix()}"
+            continue
         dataset = _scan_dataset(local, f"{name} {owner[key]}", base)
         plan.local.append(dataset)
         # With the digest in the path, the rules that keep a run's data from changing also apply to its content.
         short_digest = dataset.digest.removeprefix(DIGEST_PREFIX)[:16]
-        owner[key] = f"{DATASETS_PATH}/{short_digest}/{local.name}"
+        uploaded[local] = owner[key] = f"{DATASETS_PATH}/{short_digest}/{local.name}"
         entries[owner[key]] = Dataset(source=dataset.digest, path=owner[key])
     read_chat_template(training.get("data") or {}, base)
     return entries
@@ -386,7 +407,7 @@ def _walk(path: Path, real: Path, ancestors: tuple[Path, ...]) -> Iterator[tuple
         yield path, real
     elif path.is_dir() and not any(ancestor.is_relative_to(real) for ancestor in ancestors):
         for child in sorted(path.iterdir(), key=lambda child: child.name):
-            if child.name not in SKIPPED_NAMES:
+            if child.name not in SKIPPED_NAMES and not (child.is_dir() and has_markers(child, RUN_MARKERS)):
                 target = Path(os.path.realpath(child)) if child.is_symlink() else real / child.name
                 yield from _walk(child, target, (*ancestors, real))
 

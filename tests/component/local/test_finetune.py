@@ -1,5 +1,6 @@
 """`finetune` and `chat` with the real trainer and a small random model."""
 
+import importlib.resources
 import json
 import os
 import re
@@ -12,6 +13,7 @@ import psutil
 import pytest
 
 from tests.support import simulated_gpus
+from tests.support.chat_models import make_messages
 from tests.support.cli_apps import KUBERNETES_WORDS
 from tests.support.local_runs import PROGRAM, build_environ, call, start_command
 
@@ -57,6 +59,57 @@ def test_qlora_run_survives_a_kill_and_ctrl_c_and_then_answers(project: Path) ->
         [*PROGRAM, "chat", name], input=questions, cwd=project, env=build_environ(), capture_output=True, text=True
     )
     assert chat.stdout == "012345\n012345\n" and "4-bit weights" in chat.stderr, chat.stderr
+
+
+ANSWERS = {"麦?": "<think>\n想.\n</think>\n\n燕麦.\n- b", "And?": "<think>\nOk.\n</think>\n\n1.\n2."}
+ASK_TRANSFORMERS = """
+import sys, transformers
+tokenizer = transformers.AutoTokenizer.from_pretrained(sys.argv[1])
+model = transformers.AutoModelForCausalLM.from_pretrained(sys.argv[1], dtype="float32")
+for line in sys.stdin:
+    messages = [{"role": "user", "content": line.strip()}]
+    inputs = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=True, return_tensors="pt")
+    tokens = model.generate(inputs["input_ids"], max_new_tokens=60, do_sample=False)[0, inputs["input_ids"].shape[1] :]
+    print(tokenizer.decode(tokens[:-1]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("template", "opened"),
+    [
+        pytest.param("deepseek_r1_distill", "<think>\n", marks=pytest.mark.suite("slow")),
+        pytest.param("qwen3", "", marks=pytest.mark.suite("components")),
+    ],
+)
+def test_chat_gives_the_answers_of_transformers_with_reasoning_and_several_lines(
+    project: Path, template: str, opened: str
+) -> None:
+    published = (importlib.resources.files("trl") / "chat_templates" / f"{template}.jinja").read_text()
+    stop = "<|im_end|>" if template == "qwen3" else "<\uff5cend\u2581of\u2581sentence\uff5c>"
+    (project / "model/chat_template.jinja").write_text(published.replace(stop, "<|end|>"))
+    first, second = ANSWERS.items()
+    records = [make_messages(*first), make_messages(*second), make_messages(*first, *second)] * 4
+    (project / "data.jsonl").write_text("\n".join(json.dumps({"messages": messages}) for messages in records))
+    options = ("--name", "a", "--lr", "0.005", "--epochs", "25", "--set", "lora.rank=32")
+    output = call(project, "finetune", "model", ".", *options).stdout
+    start = output.partition("step 1/")[0].splitlines()
+    assert "Run a completed" in output and len([line for line in start if "warning" not in line]) <= 6, output
+    assert "memory: about" in call(project, "logs", "a").stdout
+
+    def ask(*command: str) -> subprocess.CompletedProcess[str]:
+        questions = "\n".join(ANSWERS)
+        return subprocess.run(
+            command, input=questions, cwd=project, env=build_environ(), capture_output=True, text=True
+        )
+
+    expected = "".join(f"{answer}\n" for answer in ANSWERS.values())
+    answered = ask(*PROGRAM, "chat", "a")
+    assert answered.stdout == expected and "has changed" not in answered.stderr
+    assert call(project, "checkpoints", "export", "a", "merged", "--dtype", "fp32").returncode == 0
+    assert ask(sys.executable, "-c", ASK_TRANSFORMERS, "merged").stdout == (expected.replace(opened, ""))
+
+    (project / "model/config.json").write_text("{}")
+    assert "has changed since run a was trained" in ask(*PROGRAM, "chat", "a").stderr
 
 
 @pytest.mark.suite("components")

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from tokenizers import Tokenizer, models
-from transformers import AutoTokenizer, TextStreamer
+from transformers import AutoTokenizer
 
 from ciuic_api.training.spec import PromptFormat
 from ciuic_trainer.commands import tokenize
@@ -17,6 +17,7 @@ from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.preparation.conversation import InvalidRecordError
 from ciuic_trainer.preparation.encoder import Encoder
 from ciuic_trainer.preparation.examples import parse_example
+from ciuic_trainer.preparation.omissions import Omissions
 from tests.support.chat_models import get_template, make_messages, write_tokenizer
 
 ADD = {"name": "add", "arguments": {"a": 1}}
@@ -34,7 +35,7 @@ def show(directory: Path, record: dict[str, Any], **options: Any) -> str:
     """Return a record's samples, separated by " | ", with brackets around the tokens that count toward the loss."""
     tokenizer = AutoTokenizer.from_pretrained(directory)
     samples = []
-    for tokens in Encoder.load(directory, **options).encode(parse_example(record)):
+    for tokens in Encoder.load(directory, **options).encode(parse_example(record)).samples:
         runs = np.split(tokens, np.flatnonzero(np.diff(tokens & NO_LOSS)) + 1)
         parts = (("{}" if run[0] & NO_LOSS else "[{}]").format(tokenizer.decode(run & TOKEN_MASK)) for run in runs)
         samples.append("".join(parts))
@@ -55,7 +56,7 @@ def test_tokens_and_masks_equal_those_of_transformers(tmp_path: Path, style: str
         expected = reference.apply_chat_template(
             record["messages"], tools=record.get("tools"), return_dict=True, return_assistant_tokens_mask=True
         )
-        (tokens,) = encoder.encode(parse_example(record))
+        (tokens,) = encoder.encode(parse_example(record)).samples
         assert (tokens & TOKEN_MASK).tolist() == expected["input_ids"]
         assert (tokens & NO_LOSS == 0).tolist() == expected["assistant_masks"]
 
@@ -73,27 +74,90 @@ def test_tokens_and_masks_equal_those_of_transformers(tmp_path: Path, style: str
         (
             "qwen3",
             make_messages("a", "b", "c", "d"),
-            "<|start|>user\na<|end|>\n<|start|>assistant\n[<think>\n\n</think>\n\nb<|end|>\n]"
-            " | <|start|>user\na<|end|>\n<|start|>assistant\nb<|end|>\n"
+            "<|start|>user\na<|end|>\n<|start|>assistant\n[b<|end|>\n]"
             "<|start|>user\nc<|end|>\n<|start|>assistant\n[<think>\n\n</think>\n\nd<|end|>\n]",
         ),
         (
             "mistral",
             make_messages("a", "b", "c", "d", "unanswered", system="S"),
-            "<s>(INST)Sa(/INST)[b</s>] | <s>(INST)a(/INST)b</s>(INST)Sc(/INST)[d</s>]",
+            "<s>(INST)a(/INST)[b</s>](INST)Sc(/INST)[d</s>]",
         ),
         (
             "mistral",
             make_messages("a", "<think>b</think> c", "d", "e"),
             "<s>(INST)a(/INST)[<think>b</think> c</s>](INST)d(/INST)[e</s>]",
         ),
+        (
+            "deepseek",
+            make_messages("a", "b", "c", "<think>\nd</think>e", "f", "b"),
+            "<s><user>a<|start|>b</s><user>c<|start|><think>\n[d</think>e</s>]"
+            " | <s><user>a<|start|>[b</s>]<user>c<|start|>e</s><user>f<|start|><think>\n[\n</think>\n\nb</s>]",
+        ),
     ],
-    ids=["reasoning is dropped", "empty block is dropped", "system prompt moves", "reasoning is kept"],
+    ids=["reasoning is dropped", "empty block is dropped", "system prompt moves", "reasoning is kept", "mixed"],
 )
-def test_conversation_is_split_only_if_the_template_changes_earlier_turns(
+def test_conversation_is_split_only_if_the_template_changes_earlier_answers(
     tmp_path: Path, style: str, messages: list[Any], expected: str, markers: bool
 ) -> None:
     assert show(write_tokenizer(tmp_path, get_template(style, markers=markers)), {"messages": messages}) == expected
+
+
+LONG_TURNS = (
+    "写一首诗",
+    "海浪拍岸。\n月光如水。",
+    "again",
+    "1. same\n2. same",
+    "1. same\n2. same",
+    "1. same\n2. same",
+    "x",
+    "4",
+)
+
+
+@pytest.mark.parametrize("system", [None, "Be kind."])
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("deepseek_r1_distill", "deepseek_r1_distill_v2", "deepseekv3", "deepseekv3_v2", "deepseekv3_v5"),
+        *("deepseekv4_1_flash", "qwen2_5", "qwen3", "qwen3_thinking_2507", "glm4moe", "llama3_1", "mistral", "phi3"),
+    ],
+)
+def test_answers_without_reasoning_are_each_learned_once_in_one_sample(
+    tmp_path: Path, name: str, system: str | None
+) -> None:
+    encoder = Encoder.load(write_tokenizer(tmp_path, read_published_template(name)))
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path)
+    messages: list[dict[str, Any]] = [*make_messages(*LONG_TURNS, system=system)]
+    messages[-5]["weight"] = 0  # Its text equals that of the next question and answer.
+    (tokens,) = encoder.encode(parse_example({"messages": messages})).samples
+    runs = np.split(tokens, np.flatnonzero(np.diff(tokens & NO_LOSS)) + 1)
+    texts = [tokenizer.decode(run & TOKEN_MASK) for run in runs]
+    assert len(texts[1::2]) == 3 and texts[2].count("1. same") == 2
+    for learned, answer in zip(texts[1::2], (LONG_TURNS[1], LONG_TURNS[5], LONG_TURNS[7]), strict=True):
+        content, found, ending = learned.rpartition("</think>")[2].partition(answer)
+        assert found and not content.strip() and ending.strip(), "the answer and its stop token, and nothing else"
+    prompt = str(tokenizer.apply_chat_template(messages[:-1], tokenize=False, add_generation_prompt=True))
+    assert "".join(texts[:5]) in (prompt, f"{prompt}\n"), "TRL's markers may exclude the newline of an empty block"
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "expected"),
+    [
+        ("deepseek_r1_distill", {}, ["1 of 3 answers have no reasoning", "1 of 1 conversations are split"]),
+        ("qwen3", {}, ["1 of 3 answers have no reasoning", "1 of 1 conversations are split"]),
+        ("qwen2_5", {}, []),
+        ("qwen3", {"enable_thinking": False}, []),
+    ],
+)
+def test_missing_reasoning_and_repeated_tokens_are_reported(
+    tmp_path: Path, name: str, options: dict[str, bool], expected: list[str]
+) -> None:
+    thought = "" if options else "<think>\nHm.\n</think>\n\n"
+    messages = make_messages("q" * 99, f"{thought}a", "q", f"{thought}a", "q", "a")
+    omissions = Omissions(records=1)
+    encoder = Encoder.load(write_tokenizer(tmp_path, read_published_template(name)))
+    omissions.add_record(encoder.encode(parse_example({"messages": messages, "chat_template_kwargs": options})))
+    assert all(text in pitfall for text, pitfall in zip(expected, omissions.list_pitfalls(), strict=True))
 
 
 @pytest.mark.parametrize("is_known", [True, False], ids=["known to TRL", "unknown to TRL"])
@@ -112,7 +176,7 @@ def test_published_templates_lose_nothing_and_train_after_the_serving_prompt(
         CALL | {"reasoning": "THOUGHT3"},
     ]
     messages = [system | {"role": "developer"}, *(message for answer in answers for message in (ASK, answer))]
-    samples = encoder.encode(parse_example({"messages": messages}))
+    samples = encoder.encode(parse_example({"messages": messages})).samples
     assert len(samples) == 3
     for number, (tokens, ending) in enumerate(zip(samples, ("REPLY", "REPLY", "add"), strict=True)):
         prompt, answer = (
@@ -168,14 +232,14 @@ def test_empty_reasoning_block_does_not_merge_with_the_prompt(tmp_path: Path) ->
 def test_preview_shows_the_samples_and_holds_out_whole_conversations(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    model = write_tokenizer(tmp_path / "model", get_template("mistral"))
+    model = write_tokenizer(tmp_path / "model", get_template("deepseek"))
     file = tmp_path / "chat.jsonl"
-    records = [{"messages": make_messages("a", "b\x1b\n", "c", "d", system=system)} for system in "ST"]
+    records = [{"messages": make_messages(first, "<think>r</think>b\x1b\n", "c", "d")} for first in "ST"]
     file.write_text("\n".join(map(json.dumps, records)))
     tokenize.main(["--preview", "--tokenizer", str(model), "--held-out-every", "2", str(file)])
     first, second, summary = capsys.readouterr().out.split("\n\n")
-    assert first.endswith(r"the 4 in [[ ]] count toward the loss: <s>(INST)Sa(/INST)[[b\u001b\n</s>]]")
-    assert second.endswith("(INST)Sc(/INST)[[d</s>]]")
+    assert first.endswith(r"in [[ ]] count toward the loss: <s><user>S<|start|><think>\n[[r</think>b\u001b\n</s>]]")
+    assert second.endswith(r"[[\n</think>\n\nd</s>]]")
     assert summary.count("in 2 records") == 2
 
 
@@ -198,12 +262,13 @@ SHAREGPT = [{"from": ("human", "gpt")[number % 2], "value": value} for number, v
     [
         ({"conversations": SHAREGPT, "text": "ignored"}, BOTH),
         ({"instruction": "c", "input": "", "output": "d", "history": [["a", "b"]]}, BOTH),
+        ({"conversation": [{"system": "", "input": "a", "output": "b"}, {"input": "c", "output": "d"}]}, BOTH),
         ({"prompt": TURNS[:3], "completion": TURNS[3:]}, LAST),
         ({"messages": [TURNS[0], {**TURNS[1], "weight": 0}, *TURNS[2:]]}, LAST),
         ({"prompt": "a", "completion": "b"}, "<s>(INST)a(/INST)[b</s>]"),
         ({"prompt": "<s>(INST)a(/INST)", "completion": "b"}, "<s>(INST)a(/INST)[b</s>]"),
     ],
-    ids=["ShareGPT", "Alpaca", "message lists", "weight 0", "strings", "rendered prompt"],
+    ids=["ShareGPT", "Alpaca", "XTuner", "message lists", "weight 0", "strings", "rendered prompt"],
 )
 def test_record_formats(tmp_path: Path, record: dict[str, Any], expected: str) -> None:
     assert show(write_tokenizer(tmp_path, get_template("mistral")), record) == expected
@@ -252,11 +317,8 @@ def test_unusable_templates_are_reported(tmp_path: Path, template: str | None, m
         show(write_tokenizer(tmp_path, template), RECORDS[0])
 
 
-def test_answer_with_several_lines_can_be_streamed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_answer_is_decoded_in_whole_characters(tmp_path: Path) -> None:
     directory = write_tokenizer(tmp_path, get_template("qwen2"))
     answer = "Rye.\nOats.\n\n燕麦。"
-    streamer = TextStreamer(Encoder.load(directory))
-    for token in AutoTokenizer.from_pretrained(directory).encode(answer, add_special_tokens=False):
-        streamer.put(np.array([token]))
-    streamer.end()
-    assert capsys.readouterr().out == f"{answer}\n"
+    pieces = map(Encoder.load(directory).start_decoding(), AutoTokenizer.from_pretrained(directory).encode(answer)[1:])
+    assert list(filter(None, pieces)) == list(answer)

@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 import pytest
+import safetensors.numpy
 from tokenizers import Tokenizer
 
 from ciuic import progress
@@ -23,6 +25,8 @@ from ciuic_api.wire.agent_config import CACHE_ENV, StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.commands.export import main as export_checkpoint
 from ciuic_trainer.commands.tokenize import Options, tokenize
+from ciuic_trainer.errors import ConfigurationError
+from ciuic_trainer.model.weight_files import LocalWeightFiles, require_complete_files
 from tests.component.train.jobs import commit_snapshot
 from tests.component.train.plain_loop import LINES, train_with_plain_loop
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
@@ -124,9 +128,86 @@ def test_unused_columns_and_overlong_records_are_reported(finished: tuple[Job, A
     assert warning["reason"] == "RecordsTooLong" and warning["message"].startswith("1 of 37 records are longer")
 
 
-def test_dry_run_predicts_the_run_without_weights(finished: tuple[Job, Attempt, StoreConfig], tmp_path: Path) -> None:
+def test_start_says_how_many_records_are_held_out(finished: tuple[Job, Attempt, StoreConfig]) -> None:
+    assert "held out and never learned: 4 records" in finished[1].output(0)
+
+
+def test_sources_without_weights_give_each_record_once_and_leave_out_the_validation_file(
+    context: ForkServerContext, tmp_path: Path
+) -> None:
+    call(context, write_model, tmp_path / "model")
+    (tmp_path / "data").mkdir()
+    # The weights do not change, so its loss identifies a record.
+    lengths = {"data/train.jsonl": range(1, 8), "data/test.jsonl": [8], "data/dev.jsonl": [50], "more.jsonl": [9, 10]}
+    for name, sizes in lengths.items():
+        records = [json.dumps({"messages": make_messages("q", "a" * size)}) for size in sizes]
+        (tmp_path / name).write_text("\n".join(records))
+    sources = [{"path": str(tmp_path / name)} for name in ("data", "more.jsonl")]
+    fields = {
+        "epochs": 1,
+        "model": {"pretrained": str(tmp_path / "model")},
+        "data": {"sources": sources, "chatTemplate": TEMPLATE, "heldOutEvery": 0},
+        "eval": {"path": str(tmp_path / "data/dev.jsonl")},
+        "accumulation": {"steps": 1},
+        "learningRate": {"peak": 1e-20},
+        "export": {"format": "Disabled"},
+    }
+    with job(context, tmp_path / "job", fields, world_size=1) as running:
+        attempt = running.start(1)
+        assert attempt.wait() == (0,), attempt.outputs()
+    losses = list(attempt.losses().values())
+    assert len(set(losses)) == len(losses) == 10
+    (warning,) = attempt.records("warning")
+    assert "also trained on test.jsonl" in warning["message"] and attempt.records("eval")
+
+
+def tie_stop_token(directory: Path, others: int) -> None:
+    from safetensors.torch import load_file, save_file
+
+    weights = load_file(directory / "model.safetensors")
+    head = weights["lm_head.weight"]
+    head[-others:] = 1.0005 * head[STOP_TOKEN]
+    save_file(weights, directory / "model.safetensors", metadata={"format": "pt"})
+
+
+@pytest.mark.parametrize(
+    ("others", "changes", "is_refused"),
+    [(2, {}, True), (1, {}, False), (2, {"lora": None}, False), (2, {"data": {"promptFormat": "Plain"}}, False)],
+    ids=["untrained", "one neighbor", "head is trained", "token is not used"],
+)
+def test_frozen_head_needs_a_trained_stop_token(
+    context: ForkServerContext, tmp_path: Path, others: int, changes: dict[str, Any], is_refused: bool
+) -> None:
+    call(context, write_model, tmp_path / "model")
+    call(context, tie_stop_token, tmp_path / "model", others)
+    (tmp_path / "chat.jsonl").write_text('{"prompt": "q", "completion": "a"}\n' * 4)
+    data = {"path": str(tmp_path / "chat.jsonl"), "chatTemplate": TEMPLATE} | changes.get("data", {})
+    fields = {"steps": 1, "model": {"pretrained": str(tmp_path / "model")}, "lora": {}} | changes | {"data": data}
+    with job(context, tmp_path / "job", fields) as running:
+        attempt = running.start(1)
+        assert attempt.wait() == (os.EX_CONFIG if is_refused else 0,) * 2, attempt.outputs()
+    assert ("never learned the token <|end|>" in attempt.output(0)) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("damage", "message"),
+    [
+        (lambda content: content[:-1], "is truncated"),
+        (lambda content: content[:20], "is truncated"),
+        (lambda content: b"", "is truncated"),
+        (lambda content: b"<html>Not found</html>", "is truncated or damaged"),
+        (lambda content: b"version https://git-lfs.github.com/spec/v1\n", "LFS"),
+    ],
+)
+def test_damaged_weights_are_found_without_loading_them(tmp_path: Path, damage: Any, message: str) -> None:
+    (tmp_path / "model.safetensors").write_bytes(damage(safetensors.numpy.save({"weight": np.ones(8)})))
+    with pytest.raises(ConfigurationError, match=message):
+        require_complete_files(LocalWeightFiles("model", tmp_path))
+
+
+def test_dry_run_predicts_the_run(finished: tuple[Job, Attempt, StoreConfig], tmp_path: Path) -> None:
     running, attempt, _ = finished
-    shutil.copytree(running.directory.parent / "model", tmp_path / "model", ignore=lambda *_: ["model.safetensors"])
+    shutil.copytree(running.directory.parent / "model", tmp_path / "model")
     training = running.training.to_json() | {"model": {"pretrained": "./model"}}
     spec = {"accelerator": "cpu", "nodes": 1, "ranksPerNode": 2, "training": training}
     body = json.dumps(
@@ -224,7 +305,11 @@ def test_raw_data_is_tokenized_again_only_after_a_change(
     (tmp_path / "chat.jsonl").write_text(LINES * 10)
     log, digest, heartbeats = call(context, open_data, tmp_path, data)
     assert "tokenizing" in log and heartbeats > 400 / 64, "tokenizing must not look like a hang"
-    assert call(context, open_data, tmp_path, data) == (f"data: using the cached tokens of {data['path']}", digest, 0)
+    assert call(context, open_data, tmp_path, data) == (
+        f"detail: data: using the cached tokens of {data['path']}",
+        digest,
+        0,
+    )
     assert call(context, open_data, tmp_path, data | {"heldOutEvery": 0})[1] not in ("", digest)
 
     (s3.bucket_path / "raw").mkdir()

@@ -35,7 +35,7 @@ def test_losses_equal_those_of_sft_trainer(context: ForkServerContext, tmp_path:
         "model": {"pretrained": model},
         "lora": {},
         "data": {"path": str(CHAT_FILE), "heldOutEvery": 0},
-        "sequenceLength": 64,
+        "sequenceLength": 128,
         "microBatchSize": 1,
         "accumulation": {"steps": 1},
         "learningRate": {"peak": 1e-3, "warmupSteps": 0},

@@ -193,7 +193,7 @@ def lr_factor_without_plateau() -> float:
 
     state = TrainState(step=9, reduce_on_plateau=PlateauState(factor=0.5))
     changed = Training(steps=99)
-    apply_spec_changes(state, changed, skips=(), samples_per_step=8, held_out_samples=4)
+    apply_spec_changes(state, changed, (1,), skips=(), samples_per_step=8, held_out_samples=4)
     return compute_lr_factor(state, changed, changed.get_micro_steps())
 
 
@@ -206,7 +206,7 @@ def collect_best_losses() -> list[float | None]:
     state = TrainState(eval_samples=4, best_eval_loss=5.5, best_checkpoint_loss=5.5, best_checkpoint=best)
     results = []
     for samples in (4, 4, 8):
-        apply_spec_changes(state, Training(steps=99), skips=(), samples_per_step=8, held_out_samples=samples)
+        apply_spec_changes(state, Training(steps=99), (1,), skips=(), samples_per_step=8, held_out_samples=samples)
         assert state.best_checkpoint == best
         results += [state.best_eval_loss, state.best_checkpoint_loss]
     return results
@@ -240,6 +240,7 @@ def collect_source_positions() -> list[tuple[int, ...]]:
     apply_spec_changes(
         state,
         Training.model_validate({"steps": 99, "data": {"sources": sources}}),
+        (1, 3),
         (),
         samples_per_step=8,
         held_out_samples=4,

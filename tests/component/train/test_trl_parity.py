@@ -83,7 +83,7 @@ def test_tokens_and_labels_equal_those_of_trl(references: Path, template: str) -
     different = set()
     for kind, rows in json.loads((references / template / "expected.json").read_text()).items():
         for record, expected in zip(FORMATS[kind], rows, strict=True):
-            tokens = np.concatenate(encoder.encode(parse_example(record))).astype(np.int64)
+            tokens = np.concatenate(encoder.encode(parse_example(record)).samples).astype(np.int64)
             labels = np.where(tokens & NO_LOSS, -100, tokens & TOKEN_MASK).tolist()
             if (tokens & TOKEN_MASK).tolist() != expected["input_ids"] or labels[1:] != expected["labels"][1:]:
                 different.add(kind)

@@ -226,6 +226,15 @@ def test_dry_run_previews_only_data_on_this_machine(data: Data) -> None:
     assert "trainer is not installed" in run("raw/chat.jsonl").stderr
 
 
+def test_validation_file_keeps_its_place_in_the_directory_of_the_data(data: Data) -> None:
+    job = yaml.safe_load((Path(__file__).parents[3] / "deploy/examples/fine-tune.yaml").read_text())
+    job["spec"]["training"] |= {"data": {"path": "./raw"}, "eval": {"path": "./raw/dev/a.jsonl"}}
+    write_files(data.root, {"job.yaml": yaml.safe_dump(job), "raw/train.jsonl": "{}", "raw/dev/a.jsonl": "{}"})
+    spec = data.plan("-f job.yaml")["spec"]
+    (entry,) = spec["datasets"]
+    assert spec["training"]["eval"]["path"] == f"{entry['path']}/dev/a.jsonl"
+
+
 def test_fine_tuning_job_names_local_files(data: Data) -> None:
     job = yaml.safe_load((Path(__file__).parents[3] / "deploy/examples/fine-tune.yaml").read_text())
     job["spec"]["training"]["data"] |= {"path": "chat.jsonl", "chatTemplate": "chat.jinja"}

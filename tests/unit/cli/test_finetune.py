@@ -10,6 +10,7 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from ciuic_api.data_files import list_data_files
 from ciuic_api.names import localize_commands
 from ciuic_api.status.job import JobStatus, State
 from ciuic_cli.local.continuation import describe_inputs
@@ -51,7 +52,7 @@ def test_printed_job_has_only_what_was_asked_and_runs_as_a_file(project: Path) -
     assert job["metadata"]["name"].startswith("r1-distill-qwen-7b-")
     assert job["spec"]["training"] == {
         "model": {"pretrained": "deepseek-ai/DeepSeek-R1-Distill-Qwen-7B"},
-        "data": {"path": "./data", "columns": {"text": "正文"}},
+        "data": {"path": "./data", "heldOutEvery": 0, "columns": {"text": "正文"}},
         "lora": {"quantize": True},
         "epochs": 2,
         "learningRate": {"peak": 1e-3},
@@ -97,6 +98,45 @@ def test_name_follows_the_settings_and_the_records_that_are_read(
         Path("adapter/adapter_model.safetensors").write_text(content)
         names.add(name_run("adapter", "data"))
     assert len(names) == 7
+
+
+def test_name_follows_a_local_model_and_its_template() -> None:
+    Path("model").mkdir()
+    Path("adapter").mkdir()
+    Path("adapter/adapter_config.json").write_text('{"base_model_name_or_path": "./model"}')
+    names = set()
+    for changed in ("model/model.safetensors", "model/config.json", "model/chat_template.jinja", "own.jinja"):
+        Path("own.jinja").touch()
+        Path(changed).write_text("{{ x }}")
+        names |= {name_run(model, "data", "--set", "data.chatTemplate=own.jinja") for model in ("model", "adapter")}
+    Path("model/README.md").write_text("x")
+    assert len(names) == 8 and name_run("model", "data", "--set", "data.chatTemplate=own.jinja") in names
+
+
+@pytest.mark.parametrize("path", [".", "**/*.json*"])
+def test_runs_and_models_are_not_data(path: str) -> None:
+    before = list_data_files(path)
+    complete_run(write_job(lora={}))
+    for name in ("store/run/attempts/1.json", "store/run/claims/1.json", "m/config.json", "m/tokenizer_config.json"):
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text("{}")
+    assert list_data_files(path) == before == ["data/a.jsonl"]
+
+
+def test_any_field_can_be_set_and_several_files_are_sources() -> None:
+    Path("b.jsonl").write_text(RECORD)
+    assignments = ["lora.rank=8", "training.learningRate.minRatio=1e-2", "lora.targetModules=[q_proj, v_proj]"]
+    assignments += ("data.onInvalid=Skip", "data.heldOutEvery=null", "epochs=3")
+    options = [word for assignment in assignments for word in ("--set", assignment)]
+    training = print_job("org/model", "data", "b.jsonl", "--eval", "data/a.jsonl", "--lr=1e-3", *options)["spec"]
+    assert training["training"] == {
+        "model": {"pretrained": "org/model"},
+        "data": {"sources": [{"path": "./data"}, {"path": "./b.jsonl"}], "onInvalid": "Skip"},
+        "lora": {"rank": 8, "targetModules": ["q_proj", "v_proj"]},
+        "learningRate": {"peak": 1e-3, "minRatio": 0.01},
+        "eval": {"path": "./data/a.jsonl"},
+    }
+    assert "lora" not in print_job("org/model", "data", "--set", "lora=null")["spec"]["training"]
 
 
 @pytest.mark.parametrize("path", ["data", "data/*.jsonl", "data/a.jsonl"])
@@ -148,6 +188,14 @@ def test_mistake_in_a_job_file_gets_a_remedy(project: Path, document: dict[str, 
         ("finetune data/a.jsonl org/model", "name the model or its directory first"),
         ("finetune org/model data --resume nothing", "there is no run nothing to resume"),
         ("finetune org/model data --store data/a.jsonl/store", "name another one with --store"),
+        ("finetune org/model data --set lora.rank", "write FIELD=VALUE"),
+        ("finetune org/model data --set lora.r=8", "set training.lora.rank"),
+        ("finetune org/model data --set lora.rank=many", "lora.rank"),
+        ("finetune org/model data --epochs 1 --set epochs=2", "contradicts another option"),
+        ("finetune model.Q4_K_M.gguf data", "is a GGUF file"),
+        ("finetune deepseek-r1:7b data", "name of a model in Ollama"),
+        ("finetune https://example.com/Qwen/Qwen3-8B/tree/main data", "write the model's ID, Qwen/Qwen3-8B[.]"),
+        ("chat deepseek-r1:7b", "name of a model in Ollama"),
         ("chat nothing", "change to that directory or set DEEPSEEKJOB_RUNS"),
         ("checkpoints export ./data merged", "is a path, but this command takes a name"),
         ("checkpoints export nothing merged", "check the name of the run, --run"),
@@ -211,6 +259,15 @@ def test_name_of_a_run_stands_for_its_adapter(project: Path) -> None:
     assert job["metadata"]["name"].startswith("a-")
 
 
-def test_option_for_the_model_names_the_arguments() -> None:
-    result = CliRunner().invoke(machine_app, ["finetune", "--model", "org/model"], env={"COLUMNS": "200"})
-    assert "`finetune MODEL DATA`" in result.output
+@pytest.mark.parametrize(
+    ("option", "advice"),
+    [
+        ("--model", "`finetune MODEL DATA`"),
+        ("--lora-rank", "--set lora.rank=N"),
+        ("--batch_size", "--set accumulation.steps=N"),
+        ("--output-dir", "--set export.path=DIRECTORY"),
+    ],
+)
+def test_option_of_another_tool_gets_the_right_spelling(option: str, advice: str) -> None:
+    result = CliRunner().invoke(machine_app, ["finetune", option, "8"], env={"COLUMNS": "200"})
+    assert advice in result.output

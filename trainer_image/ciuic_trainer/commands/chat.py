@@ -1,4 +1,4 @@
-"""Answers questions with an exported model or adapter. `deepseekjob chat` runs this.
+"""Answers questions with a model or an adapter, from a directory or a hub. `deepseekjob chat` runs this.
 
 The prompts are rendered and tokenized by the code that prepares the training data, and an adapter that was trained with
 QLoRA gets a quantized base model again. In a terminal, the questions form a conversation. Each piped line is a
@@ -26,8 +26,8 @@ from ciuic_trainer import stop_request
 from ciuic_trainer.engine.device import Device
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.quantized import FORMAT
-from ciuic_trainer.model.weight_files import FIELD
-from ciuic_trainer.preparation.conversation import InvalidRecordError
+from ciuic_trainer.model.weight_files import FIELD, require_complete_files
+from ciuic_trainer.preparation.conversation import REASONING_END, REASONING_START, InvalidRecordError
 from ciuic_trainer.preparation.encoder import Encoder
 from ciuic_trainer.pretrained.model_files import GENERATION_CONFIG
 from ciuic_trainer.pretrained.source import ModelReader, Pretrained
@@ -40,10 +40,14 @@ Message = dict[str, str]
 class Chat:
     """A loaded model that answers conversations."""
 
-    def __init__(self, directory: Path, scratch_dir: Path, options: argparse.Namespace) -> None:
-        """Load the model or adapter in `directory`, and download the base of an adapter. Raises ConfigurationError."""
+    def __init__(self, name: str, scratch_dir: Path, options: argparse.Namespace) -> None:
+        """Load the model or adapter with this ID or absolute path, and the base of an adapter.
+
+        Raises ConfigurationError.
+        """
         reader = ModelReader(scratch_dir, lambda url: RemoteFolder(url, StoreConfig(bucket="", prefix=""), url))
-        pretrained = reader.open(Model(pretrained=str(directory)))
+        pretrained = reader.open(Model(pretrained=name))
+        directory = (pretrained.adapter or pretrained).directory
         provenance = _read_json(directory / EXPORT_PROVENANCE)
         self._options = options
         self._encoder = Encoder.load(
@@ -58,10 +62,11 @@ class Chat:
         if pretrained.adapter is not None:
             from peft import PeftModel
 
+            pretrained.adapter.open_weights()
             self._model = PeftModel.from_pretrained(self._model, directory)
         details = [f"step {provenance['step']}"] if "step" in provenance else []
         details.append(f"{'4-bit weights ' if is_quantized else ''}on {self._model.device}")
-        self.description = f"{directory} ({', '.join(details)})"
+        self.description = f"{name} ({', '.join(details)})"
 
     def answer(self, messages: list[Message]) -> str:
         """Print the answer to a conversation while it is generated, and return it. Raises InvalidRecordError."""
@@ -74,6 +79,7 @@ class Chat:
         if options.temperature == 0:
             sampling = {"do_sample": False}
         printer = _Printer(self._encoder, stop_tokens)
+        printer.write(self._encoder.opened_reasoning)
         tokens = self._model.generate(
             input_ids=prompt,
             attention_mask=torch.ones_like(prompt),
@@ -84,7 +90,6 @@ class Chat:
             streamer=printer,
             **sampling,
         )
-        print(flush=True)
         if int(tokens[0, -1]) not in stop_tokens:
             _print_note(f"The answer was cut off after {options.max_tokens} tokens. --max-tokens allows more.")
         return printer.text
@@ -97,19 +102,27 @@ class Chat:
         return [self._encoder.end_token, *tokens]
 
 
-class _Printer(transformers.TextStreamer):  # type: ignore[misc]
-    """Prints the new text without the stop token. Other special tokens, such as those around reasoning, stay."""
+class _Printer:
+    """Streams the new text without the stop token. Other special tokens, such as those around reasoning, stay.
+
+    `generate` calls `put` with the prompt and then with each token, and finally `end`.
+    """
 
     def __init__(self, encoder: Encoder, stop_tokens: Sequence[int]) -> None:
-        super().__init__(encoder, skip_prompt=True)
+        self._decode = encoder.start_decoding()
         self._stop_tokens = stop_tokens
+        self._has_prompt = False
         self.text = ""
 
-    def put(self, value: torch.Tensor) -> None:
-        if self.next_tokens_are_prompt or int(value[-1]) not in self._stop_tokens:
-            super().put(value)
+    def put(self, tokens: torch.Tensor) -> None:
+        if self._has_prompt and int(tokens[-1]) not in self._stop_tokens:
+            self.write(self._decode(int(tokens[-1])))
+        self._has_prompt = True
 
-    def on_finalized_text(self, text: str, stream_end: bool = False) -> None:
+    def end(self) -> None:
+        print(flush=True)
+
+    def write(self, text: str) -> None:
         self.text += text
         print(remove_controls(text), end="", flush=True)
 
@@ -134,7 +147,8 @@ def _load_model(pretrained: Pretrained, *, is_quantized: bool, trust_remote_code
             bnb_4bit_use_double_quant=True,
             bnb_4bit_compute_dtype=options["dtype"],
         )
-    pretrained.open_weights()
+    files = pretrained.open_weights()
+    require_complete_files(files)
     directory = pretrained.snapshot or name
     try:
         model = transformers.AutoModelForCausalLM.from_pretrained(
@@ -173,7 +187,9 @@ def _converse(chat: Chat, start: list[Message]) -> None:
             continue
         asked = [*messages, {"role": "user", "content": line}]
         try:
-            messages = [*asked, {"role": "assistant", "content": chat.answer(asked)}]
+            answer = chat.answer(asked)
+            if REASONING_START not in answer or REASONING_END in answer:  # Otherwise there is no answer to remember.
+                messages = [*asked, {"role": "assistant", "content": answer}]
         except KeyboardInterrupt:
             print()
         print()
@@ -185,7 +201,7 @@ def _print_note(text: str) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", type=Path)
+    parser.add_argument("model")
     parser.add_argument("--system")
     parser.add_argument("--temperature", type=float)
     parser.add_argument("--max-tokens", type=int, required=True)
@@ -197,7 +213,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     start = [{"role": "system", "content": options.system}] if options.system else []
     try:
         with tempfile.TemporaryDirectory() as scratch, stop_request.exit_at_interrupt():
-            chat = Chat(options.directory.absolute(), Path(scratch), options)
+            chat = Chat(options.model, Path(scratch), options)
         _print_note(f"Loaded {chat.description}.")
         if sys.stdin.isatty():
             _converse(chat, start)

@@ -19,6 +19,7 @@ import torch.distributed
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.names import localize_commands
 from ciuic_api.plurals import format_count
+from ciuic_api.pod_log import DETAIL_PREFIX
 from ciuic_api.training.memory_estimate import MemoryBudget, resolve_auto_sizes
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
@@ -26,10 +27,11 @@ from ciuic_trainer import stop_request
 from ciuic_trainer.__main__ import read_rank_env, read_training
 from ciuic_trainer.auto_size import fit_to_memory
 from ciuic_trainer.data.dataset import Split, TokenSplit, max_sequence_length
-from ciuic_trainer.data.epochs import Epoch, choose_defaults, count_total_steps, describe_settings
+from ciuic_trainer.data.epochs import Epoch, choose_defaults, count_total_steps, describe_held_out, describe_settings
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export.completion import find_export
 from ciuic_trainer.model.quantized import require_quantization
+from ciuic_trainer.model.weight_files import require_complete_files
 from ciuic_trainer.preparation.job_data import JobData, open_validation_data
 from ciuic_trainer.pretrained.source import RankModelReader, resolve_model, resolve_new_model
 from ciuic_trainer.rank_setup import measure_available_memory, open_device
@@ -54,13 +56,15 @@ def print_preview(training: Training, env: RankEnv, run_dir: Path | None) -> Non
             print(f"The data is not previewed, because the model cannot be read here: {error}")
             return
         training = resolve_model(training, pretrained)
+        if pretrained.is_local:
+            require_complete_files(pretrained.open_weights())
     model_dir = pretrained.directory if pretrained else None
     world_size = env.world_size
     provisional = training.resolve(world_size)
-    data = JobData(provisional, model_dir, env, print)
+    data = JobData(provisional, model_dir, env, _print_line)
     data.log_sample()
     training = training.resolve(world_size, choose_defaults(provisional, data.sources, world_size))
-    if env.is_local and open_validation_data(training, model_dir, env, print) is None:
+    if env.is_local and open_validation_data(training, model_dir, env, _print_line) is None:
         if not any(files.manifest.tokens(Split.HELD_OUT) for files in data.sources):
             training = training.without_evaluation()
         if problem := training.find_checkpoint_error(uploads=True):
@@ -84,9 +88,13 @@ def print_preview(training: Training, env: RankEnv, run_dir: Path | None) -> Non
         training, epoch, micro_step_samples=micro_step_samples, completed_steps=0, trained_samples=0
     )
     batch_size = training.limit_batch(micro_step_samples * training.get_micro_steps())
-    print(epoch.describe(batch_size))
+    print(epoch.describe(batch_size) + describe_held_out(data.sources))
     print(f"settings: {describe_settings(training.with_steps(steps), batch_size)}")
     print(f"Training takes {format_count(steps, 'step')}.")
+
+
+def _print_line(text: str) -> None:
+    print(text.removeprefix(DETAIL_PREFIX))
 
 
 def main() -> None:

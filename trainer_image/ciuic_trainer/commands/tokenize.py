@@ -91,7 +91,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         *inputs, directory = paths
         manifest = tokenize(inputs, directory, options)
     except (ConfigurationError, OSError) as error:
-        sys.exit(f"error: {error}\nThe fields of training.data are options here, such as --columns or --chat-template.")
+        sys.exit(f"error: {error}\nThe fields of training.data are options here, such as --columns or --on-invalid.")
     _print_summary(manifest, directory)
     print(f"training.data.path: {directory}, training.model.config.vocab_size: at least {manifest.vocabulary_size}")
 
@@ -122,7 +122,9 @@ def _print_summary(manifest: Manifest, directory: Path) -> None:
             size += f" in {records:,} records"
         print(f"{split}: {size}")
     omissions = Omissions.read(directory)
-    for line in filter(None, (omissions.describe_skipped(), omissions.describe_unused_columns())):
+    for line in filter(
+        None, (omissions.describe_skipped(), omissions.describe_unused_columns(), *omissions.list_pitfalls())
+    ):
         print(line)
     if not manifest.tokens(Split.HELD_OUT):
         print("nothing is held out, so jobs will not evaluate the model")

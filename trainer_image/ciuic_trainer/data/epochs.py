@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Self
 
+from ciuic_api.plurals import format_count
 from ciuic_api.training.accumulation import compute_micro_steps
 from ciuic_api.training.defaults import Defaults, fit_batch_size
 from ciuic_api.training.spec import Training
@@ -42,6 +43,26 @@ class Epoch:
         """Return whether the last step, which had `step_samples` samples, reached a multiple of `every_epochs`."""
         interval = Fraction(str(every_epochs)) * self.samples
         return trained_samples // interval > (trained_samples - step_samples) // interval
+
+
+def choose_weights(split: TokenSplit, training: Training) -> tuple[int, ...]:
+    """Return the weight of each source. If the job gives none, an epoch has each record once."""
+    has_weights = any(source.weight is not None for source in training.data.all_sources())
+    if has_weights or not split.records or len(split.sizes) == 1:
+        return training.data.weights()
+    return tuple(map(sum, split.sizes))
+
+
+def describe_held_out(sources: Sequence[TokenFiles]) -> str:
+    """Return the end of a sentence that says how much of the data is never trained on, or an empty string."""
+    shards = [shard for files in sources for shard in files.manifest.shards if shard.split is Split.HELD_OUT]
+    if not shards:
+        return ""
+    records = sum(shard.records for shard in shards)
+    amount = (
+        format_count(records, "record") if records else format_count(sum(shard.tokens for shard in shards), "token")
+    )
+    return f"; held out and never learned: {amount} (see training.data.heldOutEvery)"
 
 
 def choose_defaults(training: Training, sources: Sequence[TokenFiles], world_size: int) -> Defaults:

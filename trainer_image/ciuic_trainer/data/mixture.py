@@ -4,12 +4,13 @@ Positions are assigned to sources in a repeating, evenly spread pattern that fol
 change, each source continues from its current position.
 """
 
-from bisect import bisect_left
 from collections.abc import Sequence
 from functools import lru_cache
 from math import gcd
 
 import msgspec
+import numpy as np
+import numpy.typing as npt
 
 
 class Mixture(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,16 +26,16 @@ class Mixture(msgspec.Struct, frozen=True, kw_only=True):
         """Map a global sample position to a source index and a position within that source."""
         pattern = _build_pattern(self.weights)
         rounds, index = divmod(position - self.start_cursor, len(pattern.sources))
-        source = pattern.sources[index]
+        source = int(pattern.sources[index])
         positions = pattern.positions[source]
-        return source, self.consumed_per_source[source] + rounds * len(positions) + bisect_left(positions, index)
+        return source, self.consumed_per_source[source] + rounds * len(positions) + int(positions.searchsorted(index))
 
     def consumed_before(self, position: int) -> tuple[int, ...]:
         """Return the number of samples consumed from each source before a global position."""
         pattern = _build_pattern(self.weights)
         rounds, index = divmod(position - self.start_cursor, len(pattern.sources))
         return tuple(
-            consumed + rounds * len(positions) + bisect_left(positions, index)
+            consumed + rounds * len(positions) + int(positions.searchsorted(index))
             for consumed, positions in zip(self.consumed_per_source, pattern.positions, strict=True)
         )
 
@@ -49,15 +50,15 @@ class Mixture(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Pattern(msgspec.Struct, frozen=True):
-    sources: tuple[int, ...]
-    positions: tuple[tuple[int, ...], ...]
+    sources: npt.NDArray[np.int8]
+    positions: tuple[npt.NDArray[np.intp], ...]
     """The positions that each source occupies in the repeating pattern."""
 
 
 @lru_cache(maxsize=8)
 def _build_pattern(weights: tuple[int, ...]) -> _Pattern:
     shares = [weight // gcd(*weights) for weight in weights]
-    interleaved = sorted(((2 * n + 1) / share, source) for source, share in enumerate(shares) for n in range(share))
-    sources = tuple(source for _, source in interleaved)
-    positions = tuple(tuple(n for n, owner in enumerate(sources) if owner == source) for source in range(len(weights)))
-    return _Pattern(sources, positions)
+    moments = np.concatenate([(2 * np.arange(share) + 1) / max(1, share) for share in shares])
+    owners = np.repeat(np.arange(len(shares), dtype=np.int8), shares)
+    sources = owners[np.argsort(moments, kind="stable")]
+    return _Pattern(sources, tuple(np.flatnonzero(sources == source) for source in range(len(shares))))

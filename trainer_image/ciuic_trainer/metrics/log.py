@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from ciuic.ipc.rank_env import RankEnv
+from ciuic_api.pod_log import DETAIL_PREFIX
 from ciuic_api.training.spec import TrackerKind
 
 from .rotating_file import RotatingFile
@@ -84,6 +85,10 @@ class Log:
         if self._is_first_rank:
             self._out.write(text + "\n")
             self._out.flush()
+
+    def detail(self, text: str) -> None:
+        """Write a line that the terminal of a local run leaves out."""
+        self.info(DETAIL_PREFIX + text)
 
 
 def format_fp32(loss: float) -> str:

@@ -21,6 +21,8 @@ ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_FILE = "adapter_model.safetensors"
 LENGTH_BYTES = 8
 """A safetensors file starts with its header length, encoded in this many bytes."""
+MAX_HEADER_BYTES = 100_000_000
+"""This is the limit of the safetensors format."""
 BATCH_BYTES = 32 * 1024**2
 
 
@@ -62,6 +64,8 @@ class LocalWeightFiles:
     def read(self, pieces: Sequence[ObjectRange]) -> Iterator[memoryview]:
         for piece in pieces:
             if piece.file not in self._mapped:
+                if not (self._directory / piece.file).stat().st_size:  # An empty file cannot be mapped.
+                    raise _explain_truncation(self, piece.file)
                 with (self._directory / piece.file).open("rb") as opened:  # PyTorch needs a writable buffer.
                     self._mapped[piece.file] = memoryview(mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY))
             yield self._mapped[piece.file][piece.start : piece.end]
@@ -101,6 +105,29 @@ def read_headers(files: WeightFiles) -> Iterator[tuple[str, int, dict[str, Any]]
         if start == LFS_POINTER[:LENGTH_BYTES]:
             raise LfsPointerError(f"{FIELD}: {files.name}/{name}")
     ends = [LENGTH_BYTES + int.from_bytes(start, "little") for start in starts]
+    for name, end in zip(names, ends, strict=True):
+        if end > MAX_HEADER_BYTES:
+            raise _explain_truncation(files, name)
     texts = files.read([ObjectRange(name, LENGTH_BYTES, end) for name, end in zip(names, ends, strict=True)])
     for name, end, text in zip(names, ends, texts, strict=True):
-        yield name, end, json.loads(bytes(text))
+        try:
+            header = dict(json.loads(bytes(text)))
+        except (ValueError, TypeError) as error:
+            raise _explain_truncation(files, name) from error
+        yield name, end, header
+
+
+def require_complete_files(files: WeightFiles) -> None:
+    """Raise ConfigurationError unless each file has a header, and the last byte that its header announces."""
+    last_bytes = []
+    for name, start, header in read_headers(files):
+        header.pop("__metadata__", None)
+        end = start + max((entry["data_offsets"][1] for entry in header.values()), default=0)
+        last_bytes.append(ObjectRange(name, end - 1, end))
+    for piece, content in zip(last_bytes, list(files.read(last_bytes)), strict=True):
+        if not content:
+            raise _explain_truncation(files, piece.file)
+
+
+def _explain_truncation(files: WeightFiles, name: str) -> ConfigurationError:
+    return ConfigurationError(f"{FIELD}: {name} in {files.name} is truncated or damaged; copy or download it again")

@@ -32,7 +32,7 @@ from ciuic_trainer.data.records import RECORD_DTYPE, WHOLE_TEXT
 from ciuic_trainer.errors import ConfigurationError
 
 from .conversation import InvalidRecordError
-from .encoder import Encoder
+from .encoder import EncodedRecord, Encoder
 from .examples import Example, format_columns, is_record, parse_example
 from .omissions import Omissions
 from .raw_files import RawFile
@@ -54,8 +54,7 @@ class Invalid(NamedTuple):
 
 Located = tuple[str, Example | Invalid]
 """An example and its location in the input."""
-Encoded = list[Tokens] | Invalid
-"""The samples of one record."""
+Encoded = EncodedRecord | Invalid
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,7 +123,7 @@ def build_dataset(
     tokenizer_crc32 = encoder.save(directory)
     if has_records:
         record_index = _write_shard(directory / RECORD_INDEX, Split.TRAIN, index)
-        if encoder.chat is not None:
+        if encoder.chat is not None and omissions.answers:
             stop_token = encoder.chat.find_stop_token()
     return Manifest(
         format=FLAGGED_FORMAT if is_flagged else FORMAT,
@@ -194,7 +193,8 @@ def _drop_invalid(records: Iterator[Encoded], policy: OnInvalid, omissions: Omis
     for record in records:
         omissions.records += 1
         if not isinstance(record, Invalid):
-            yield record
+            omissions.add_record(record)
+            yield record.samples
         elif policy is OnInvalid.SKIP:
             omissions.add_invalid_record(record.problem)
         else:
@@ -203,7 +203,7 @@ def _drop_invalid(records: Iterator[Encoded], policy: OnInvalid, omissions: Omis
             checked = omissions.records + len(later)
             message = f"{record.problem}. Invalid records: {invalid:,} of the first {checked:,}."
             if invalid < checked:
-                message += " To leave them out, set training.data.onInvalid or --on-invalid to Skip"
+                message += " To leave them out, set training.data.onInvalid to Skip"
             raise ConfigurationError(message)
 
 

@@ -5,8 +5,9 @@ never trusted. Two invariants hold for every record, or the record is refused:
 
 1. Each piece of the record reaches the tokens. A copy of the record with a tag at both ends of each piece is rendered
    too, because a short text could occur in the output by chance.
-2. The text before an answer equals the prompt that a server builds for it. Each answer is rendered separately and
-   appended to that prompt. It shares a sample with the previous answer only if its prompt starts with that sample.
+2. Each answer is learned exactly once. A sample ends with an answer after the prompt that a server builds for it, and
+   earlier answers are learned where they stand in that prompt. One that the prompt drops or alters, as it does with
+   reasoning, gets another sample. An empty reasoning block is no part of an answer, so losing it does not count.
 
 The prompts come from the model's own template. The answers come from TRL's training version of it, if there is one,
 whose `{% generation %}` markers say where an answer ends. Without markers, an answer ends with the tokens that close
@@ -27,6 +28,7 @@ from .conversation import (
     ASSISTANT,
     REASONING_END,
     REASONING_START,
+    SYSTEM,
     USER,
     Conversation,
     InvalidRecordError,
@@ -43,7 +45,9 @@ _THINKING_ON = {"thinking": True, "enable_thinking": True}
 _MARKER = re.compile(r"\{%-?\s*generation\s*-?%\}")
 _TRAILING_TAGS = re.compile(r"(?:<think>\s*</think>|<think>|</think>)\s*\Z")
 _LEADING_TAGS = re.compile(r"\A(?:<think>\s*</think>|<think>|</think>)\s*")
+_EMPTY_BLOCK = re.compile(r"(?:\s*<think>)?(?:\s*</think>)?\s*")
 _PROBE = "CiuicProbe"
+_TAG = re.compile(rf"{_PROBE}\d+x")
 _QUESTION = Message(USER, "?")
 _SET_TEMPLATE = "set training.data.chatTemplate to a template"
 
@@ -56,11 +60,35 @@ class _Answer(NamedTuple):
     """The text that the template appends although the model does not generate it."""
 
 
+class _Turn(NamedTuple):
+    """An answer that counts toward the loss, and the prompt that a server builds for it."""
+
+    position: int
+    """The index of its message."""
+    prompt: str
+    answer: _Answer
+
+    @property
+    def skips_reasoning(self) -> bool:
+        """Return whether the model could reason here, and would learn to write an empty block instead."""
+        return REASONING_END in _match_empty_block(self.answer.text, 0)
+
+
+class EncodedConversation(NamedTuple):
+    samples: list[tuple[list[int], Mask]]
+    """The token IDs of each sample, and which of them count toward the loss. The last one has the last answer."""
+    answers: int
+    answers_without_reasoning: int
+    """The number of answers that teach a reasoning model not to reason."""
+
+
 class _Sample(NamedTuple):
     text: str
     answers: list[tuple[int, int]]
     """The start and end of each answer in `text`."""
     trailer: str
+    position: int
+    """The index of its last message."""
 
 
 class _TurnEnd(NamedTuple):
@@ -76,15 +104,21 @@ class ChatTemplate:
         self._tokenizer = tokenizer
         self._renderers: dict[bool, tuple[_Renderer, _Renderer]] = {}
 
-    def encode(self, conversation: Conversation) -> list[tuple[list[int], Mask]]:
-        """Return the token IDs of each sample, and which of them count toward the loss. Raises InvalidRecordError."""
-        samples = self._render_samples(conversation)
+    def encode(self, conversation: Conversation) -> EncodedConversation:
+        """Return the samples of a conversation. Raises InvalidRecordError."""
+        positions = [position for position, message in enumerate(conversation.messages) if message.is_trained]
+        turns = [self._render_turn(conversation, position) for position in positions]
+        samples = self._join_turns(conversation, turns)
         tagged, tags = _tag_pieces(conversation)
-        text = "".join(sample.text for sample in self._render_samples(tagged))
+        last_turns = (self._render_turn(tagged, sample.position) for sample in samples)
+        text = "".join(turn.prompt + turn.answer.text for turn in last_turns)
+        rendered_tags = set(_TAG.findall(text))
         for tag, problem in tags.items():
-            if tag not in text:
+            if tag not in rendered_tags:
                 raise InvalidRecordError(problem)
-        return [self._tokenize(sample) for sample in samples]
+        return EncodedConversation(
+            list(map(self._tokenize, samples)), len(turns), sum(turn.skips_reasoning for turn in turns)
+        )
 
     def encode_prompt(self, history: list[Message]) -> list[int]:
         """Return the token IDs after which the model writes the next answer. Raises InvalidRecordError."""
@@ -96,6 +130,12 @@ class ChatTemplate:
     def answer_header(self) -> str:
         """Return the text between a question and the answer."""
         return self._get_renderers()[0].render([Message(USER, _PROBE)], {}, prompt=True).partition(_PROBE)[2]
+
+    @property
+    def opened_reasoning(self) -> str:
+        """Return the beginning of a reasoning block that the prompt has already written, or an empty string."""
+        tags = _find_trailing_tags(self.answer_header)
+        return "" if REASONING_END in tags else tags
 
     def find_stop_token(self) -> int | None:
         """Return the ID of the special token that ends an answer, or None if there is none."""
@@ -117,47 +157,81 @@ class ChatTemplate:
             self._renderers[has_tools] = serving, training
         return self._renderers[has_tools]
 
-    def _render_samples(self, conversation: Conversation) -> list[_Sample]:
-        messages, tools, variables = conversation
-        serving, training = self._get_renderers(has_tools=bool(tools))
-        if any(message.has_reasoning for message in messages) and variables.keys().isdisjoint(THINKING_SWITCHES):
-            variables = variables | _THINKING_ON
-        if tools:
-            variables = variables | {"tools": tools}
-        samples: list[_Sample] = []
-        for index, message in enumerate(messages):
-            if not message.is_trained:
-                continue
-            history = messages[:index]
-            prompt = own_prompt = serving.render(history, variables, prompt=True)
-            if training is not serving:
-                own_prompt = training.render(history, variables, prompt=True)
-            answer = self._render_answer(training, history, message, variables, own_prompt)
-            self._require_closed_calls(training, message, answer)
-            earlier = self._find_answers_in_prompt(samples[-1], prompt) if samples else []
-            if earlier:
-                samples.pop()
-            text = prompt + answer.header + answer.text
-            samples.append(_Sample(text, [*earlier, (len(text) - len(answer.text), len(text))], answer.trailer))
-        return samples
+    def _render_turn(self, conversation: Conversation, position: int) -> _Turn:
+        serving, training = self._get_renderers(has_tools=bool(conversation.tools))
+        variables = _build_variables(conversation)
+        history = conversation.messages[:position]
+        message = conversation.messages[position]
+        prompt = own_prompt = serving.render(history, variables, prompt=True)
+        is_last = position == len(conversation.messages) - 1
+        if history[-1].role == USER and not message.tool_calls and not is_last:
+            # Such an answer does not depend on earlier turns, and rendering them for each one takes quadratic time.
+            history = [*(first for first in history[:1] if first.role == SYSTEM), history[-1]]
+        if training is not serving or len(history) < position:
+            own_prompt = training.render(history, variables, prompt=True)
+        answer = self._render_answer(training, history, message, variables, own_prompt)
+        self._require_closed_calls(training, message, answer)
+        return _Turn(position, prompt, answer)
 
-    def _find_answers_in_prompt(self, sample: _Sample, prompt: str) -> list[tuple[int, int]]:
-        """Return the ranges of a sample's answers in the next prompt, or none if the prompt does not continue the
-        sample."""
-        if prompt.startswith(sample.text):
-            return sample.answers
-        # Phi-3 ends each turn with a stop token, and adds the EOS token only at the end of a conversation.
-        text = sample.text.removesuffix(self._tokenizer.eos_token or "")
-        if prompt.startswith(text) and self.find_stop_token() not in (None, self._tokenizer.eos_token_id):
-            return [(start, min(end, len(text))) for start, end in sample.answers]
-        return []
+    def _join_turns(self, conversation: Conversation, turns: list[_Turn]) -> list[_Sample]:
+        """Return as few samples as hold each answer once, in the order of their last answers."""
+        samples = []
+        while turns:
+            *earlier, last = turns
+            turns = []
+            answers = []
+            for turn in earlier:
+                if span := self._find_answer(conversation, turn, last):
+                    answers.append(span)
+                else:
+                    turns.append(turn)
+            text = last.prompt + last.answer.header + last.answer.text
+            answers.append((len(text) - len(last.answer.text), len(text)))
+            samples.append(_Sample(text, answers, last.answer.trailer, last.position))
+        return samples[::-1]
+
+    def _find_answer(self, conversation: Conversation, turn: _Turn, later: _Turn) -> tuple[int, int] | None:
+        """Return the range of an answer in the prompt of a later one, or None if that prompt drops or alters it."""
+        question = turn.prompt.removesuffix(_find_trailing_tags(turn.prompt))
+        opening = turn.prompt[len(question) :] + turn.answer.header
+        text = turn.answer.text
+        if self.find_stop_token() not in (None, self._tokenizer.eos_token_id):
+            # Phi-3 ends each turn with a stop token, and adds the EOS token only at the end of a conversation.
+            text = text.removesuffix(self._tokenizer.eos_token or "")
+        has_reasoning = conversation.messages[turn.position].has_reasoning
+        body = text if has_reasoning else (opening + text).removeprefix(_match_empty_block(opening + text, 0))
+        if body not in later.prompt:
+            return None
+
+        start = len(question) if later.prompt.startswith(question) else self._locate_answer(conversation, turn, later)
+        if later.prompt.startswith(opening + text, start):
+            return start + len(opening), start + len(opening + text)
+        block = _match_empty_block(later.prompt, start)
+        if has_reasoning or not later.prompt.startswith(body, start + len(block)):
+            return None
+        end = start + len(block + body)
+        return (end - len(body) if block.strip() else start), end
+
+    def _locate_answer(self, conversation: Conversation, turn: _Turn, later: _Turn) -> int:
+        """Return where an answer starts in a later prompt that has changed the text before it, or else the end.
+
+        Mistral's template moves the system prompt to the last question, and others drop earlier reasoning.
+        """
+        history = conversation.messages[: later.position]
+        history[turn.position] = Message(ASSISTANT, _PROBE)
+        serving, _ = self._get_renderers(has_tools=bool(conversation.tools))
+        try:
+            before, probe, _ = serving.render(history, _build_variables(conversation), prompt=True).partition(_PROBE)
+        except InvalidRecordError:  # A template may require a call before each result.
+            return len(later.prompt)
+        before = before.removesuffix(_find_trailing_tags(before))
+        return len(before) if probe and later.prompt.startswith(before) else len(later.prompt)
 
     def _render_answer(
         self, renderer: "_Renderer", history: list[Message], message: Message, variables: Variables, prompt: str
     ) -> _Answer:
         """Return the text that the model must generate after `prompt`."""
-        match = _TRAILING_TAGS.search(prompt[-64:])
-        tags = match[0] if match else ""
+        tags = _find_trailing_tags(prompt)
         is_closed = REASONING_END in tags
         is_open = bool(tags) and not is_closed
         if is_closed and message.has_reasoning:
@@ -348,6 +422,24 @@ class _Renderer:
                 f"is rejected by the chat template: {error}; correct the record, or {_SET_TEMPLATE} that accepts it"
             ) from error
         return texts[0], ranges[0] if spans else []
+
+
+def _build_variables(conversation: Conversation) -> Variables:
+    messages, tools, variables = conversation
+    if any(message.has_reasoning for message in messages) and variables.keys().isdisjoint(THINKING_SWITCHES):
+        variables = variables | _THINKING_ON
+    return variables | {"tools": tools} if tools else variables
+
+
+def _find_trailing_tags(prompt: str) -> str:
+    match = _TRAILING_TAGS.search(prompt[-64:])
+    return match[0] if match else ""
+
+
+def _match_empty_block(text: str, start: int) -> str:
+    """Return the reasoning tags and the whitespace at `start`, which may be nothing."""
+    match = _EMPTY_BLOCK.match(text, start)
+    return match[0] if match else ""
 
 
 def _find_training_template(tokenizer: Any, template: str) -> str | None:

@@ -125,6 +125,10 @@ def _parse_message(raw: object, number: int, *, may_train: bool) -> tuple[str, M
     renamed = {"from": "role", "value": "content"}
     fields = {str(renamed.get(name, name)): value for name, value in raw.items() if value is not None and value != []}
     role = fields.pop("role", None)
+    if role is None:
+        raise InvalidRecordError(
+            f"has no role in message {number}, only {list(raw)!r:.200}; write an object with role and content"
+        )
     if not isinstance(role, str) or role not in ROLES:  # Many templates silently drop such a message.
         raise InvalidRecordError(f"has the role {role!r} in message {number}; use system, user, assistant or tool")
     # OpenAI's format excludes an answer with `weight: 0`, LLaMA-Factory's with `loss_weight: 0`, and ms-swift's

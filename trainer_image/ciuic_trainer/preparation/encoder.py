@@ -3,11 +3,13 @@
 import json
 import shutil
 import zlib
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 from tokenizers import Tokenizer
+from tokenizers.decoders import DecodeStream
 
 from ciuic_api.training.spec import PromptFormat
 from ciuic_trainer.data.dataset import (
@@ -21,11 +23,19 @@ from ciuic_trainer.data.dataset import (
 )
 from ciuic_trainer.errors import ConfigurationError
 
-from .chat_template import ChatTemplate, Mask, count_common_prefix, require_unicode
+from .chat_template import ChatTemplate, EncodedConversation, Mask, count_common_prefix, require_unicode
 from .conversation import InvalidRecordError, parse_conversation
 from .examples import Completion, Example, Text
 
 END_TOKEN = "<|endoftext|>"
+
+
+class EncodedRecord(NamedTuple):
+    samples: list[Tokens]
+    """Each has the shape (tokens,). Only a conversation can have more than one."""
+    answers: int = 0
+    """The number of answers that the chat template has rendered."""
+    answers_without_reasoning: int = 0
 
 
 class Encoder:
@@ -112,24 +122,21 @@ class Encoder:
             (directory / CHAT_TEMPLATE).write_text(self._custom_template, encoding="utf-8")
         return zlib.crc32(serialized)
 
-    def encode(self, example: Example) -> list[Tokens]:
-        """Return an example's samples, each of shape (tokens,). Raises InvalidRecordError or ConfigurationError.
-
-        Only a conversation can have more than one sample.
-        """
+    def encode(self, example: Example) -> EncodedRecord:
+        """Return an example's samples. Raises InvalidRecordError or ConfigurationError."""
         if isinstance(example, Text):
             ids = self._encode_document(example.text)
             if not self.flags_text:
-                return [np.array(ids, dtype=np.uint32)]
-            return [_add_flags(ids, np.ones(len(ids), dtype=bool))]
+                return EncodedRecord([np.array(ids, dtype=np.uint32)])
+            return EncodedRecord([_add_flags(ids, np.ones(len(ids), dtype=bool))])
         if isinstance(example, Completion):
-            samples = self._encode_completion(example)
+            encoded = self._encode_completion(example)
         else:
-            chat = self._require_template()
-            samples = chat.encode(example)
-        if not all(mask[1:].any() for _, mask in samples):
+            encoded = self._require_template().encode(example)
+        if not all(mask[1:].any() for _, mask in encoded.samples):
             raise InvalidRecordError("has no tokens to learn from; check the record and the chat template")
-        return [_add_flags(ids, mask) for ids, mask in samples]
+        samples = [_add_flags(ids, mask) for ids, mask in encoded.samples]
+        return EncodedRecord(samples, encoded.answers, encoded.answers_without_reasoning)
 
     def encode_prompt(self, messages: list[dict[str, str]]) -> list[int]:
         """Return the tokens that precede the next answer, as in training. Raises InvalidRecordError.
@@ -138,13 +145,20 @@ class Encoder:
         """
         if self.chat is None or self._prompt_format is PromptFormat.PLAIN:
             return self._encode_text(messages[-1]["content"])
-        conversation = parse_conversation({}, [*messages, {"role": "assistant", "content": "?"}])
-        return self.chat.encode_prompt(conversation.messages[:-1])
+        asked = [*messages, {"role": "assistant", "content": "?"}]
+        return self.chat.encode_prompt(parse_conversation({}, asked, first_trained=len(messages)).messages[:-1])
 
-    def decode(self, ids: list[int] | int) -> str:
-        """Return the text of tokens. transformers' streamer passes a single one after a line break."""
-        text: str = self._backend.decode([ids] if isinstance(ids, int) else ids, skip_special_tokens=False)
-        return text
+    @property
+    def opened_reasoning(self) -> str:
+        """Return the beginning of each answer that `encode_prompt` has already written, such as <think>."""
+        if self.chat is None or self._prompt_format is PromptFormat.PLAIN:
+            return ""
+        return self.chat.opened_reasoning
+
+    def start_decoding(self) -> Callable[[int], str]:
+        """Return a function that takes the next token, and returns the characters that it completes."""
+        stream = DecodeStream(skip_special_tokens=False)
+        return lambda token: stream.step(self._backend, token) or ""
 
     def _require_template(self) -> ChatTemplate:
         if self.chat is None:  # No record is at fault, so `onInvalid: Skip` must not apply.
@@ -155,7 +169,7 @@ class Encoder:
             )
         return self.chat
 
-    def _encode_completion(self, example: Completion) -> list[tuple[list[int], Mask]]:
+    def _encode_completion(self, example: Completion) -> EncodedConversation:
         if not example.completion.strip():
             raise InvalidRecordError(
                 "has an empty completion, which would teach the model to say nothing; write it or remove the record"
@@ -170,7 +184,8 @@ class Encoder:
                 ]
                 return chat.encode(parse_conversation({}, messages))
         ids = self._encode_document(example.prompt + example.completion)
-        return [(ids, np.arange(len(ids)) >= count_common_prefix(self._encode_text(example.prompt), ids))]
+        mask = np.arange(len(ids)) >= count_common_prefix(self._encode_text(example.prompt), ids)
+        return EncodedConversation([(ids, mask)], answers=0, answers_without_reasoning=0)
 
     def _encode_document(self, text: str) -> list[int]:
         ids = self._encode_text(text)

@@ -16,6 +16,7 @@ from .conversation import Conversation, InvalidRecordError, decode_json, parse_c
 LAYOUTS = (
     {"messages": "messages"},
     {"messages": "conversations"},
+    {"messages": "conversation"},
     {"prompt": "prompt", "response": "completion"},
     {"prompt": "instruction", "response": "output"},
     {"text": "text"},  # This is last, because chat datasets often have a text that was rendered for another model.
@@ -222,9 +223,12 @@ def _is_plain_pair(row: _Row, prompt_format: PromptFormat) -> bool:
 
 
 def _expand_turn(turn: Any) -> list[Any]:
-    """Split the `{"human": ..., "assistant": ...}` pairs of ms-swift into messages."""
+    """Split the pairs of a question and its answer that ms-swift and XTuner write into messages."""
     if isinstance(turn, dict) and turn.keys() == {"human", "assistant"}:
         return _build_turn(turn["human"], turn["assistant"])
+    if isinstance(turn, dict) and turn.keys() - {"system"} == {"input", "output"} and turn["input"]:
+        system = [{"role": "system", "content": turn["system"]}] if turn.get("system") else []
+        return [*system, *_build_turn(turn["input"], turn["output"])]
     return [turn]
 
 
@@ -245,6 +249,11 @@ def _take_answer(row: _Row, prompt: list[Any]) -> list[Any]:
     """Return the messages that follow the prompt. Preference data often repeats the prompt before them."""
     response = row.take("response")
     if isinstance(response, list):
+        if not all(isinstance(message, dict) for message in response):
+            raise InvalidRecordError(
+                f"has a list of values in {row.names['response']!r}; join them into one string, or write one record for"
+                " each answer"
+            )
         if response[: len(prompt)] == prompt:
             return response[len(prompt) :]
         return response

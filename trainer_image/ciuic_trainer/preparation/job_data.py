@@ -11,9 +11,12 @@ by new commits.
 
 import dataclasses
 import hashlib
+import os
+import re
 import shutil
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
@@ -24,6 +27,7 @@ from tokenizers import Tokenizer
 from ciuic import progress
 from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
+from ciuic_api.pod_log import DETAIL_PREFIX
 from ciuic_api.training.spec import RAW_DATA_FIELDS, RUN_SCHEME, SAMPLE_DATA_PATH, OnInvalid, Source, Training
 from ciuic_api.wire.messages import WarningReason
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, TokenFiles, TokenSplit
@@ -49,6 +53,7 @@ MIN_SHARED_TOKENS = 0.9
 """Two tokenizers are the same if this fraction of the tokens has equal IDs. Variants of a model differ in special
 tokens."""
 _STAMP = ".stamp"
+_EVALUATION_NAME = re.compile(r"(?i)(?<![a-z])(test|val|valid|validation|dev|eval)(?![a-z])")
 
 
 class _Stamp(msgspec.Struct, frozen=True):
@@ -87,6 +92,8 @@ class JobData:
         """A description of the skipped records, for each source that has some."""
         self.unused_columns: list[str] = []
         """A description of the unused columns, for each source of records whose columns are not declared."""
+        self.pitfalls: list[str] = []
+        """What the user may not expect of the data. Only the first rank of a pod has all of them."""
         sources = training.data.all_sources()
         with progress.phase(Phase.DATA):
             opened = [None if source.is_on_hub() else open_dataset(source.path, env) for source in sources]
@@ -120,11 +127,12 @@ class JobData:
         )
 
     def list_warnings(self, samples: TokenSplit) -> list[tuple[WarningReason, str]]:
-        """Describe the parts of the raw data that the training samples leave out."""
+        """Describe the parts of the raw data that the training samples leave out, and the pitfalls."""
         messages = {
             WarningReason.COLUMNS_UNUSED: ". ".join(self.unused_columns),
             WarningReason.RECORDS_SKIPPED: "; ".join(self.skipped_records),
             WarningReason.RECORDS_TOO_LONG: describe_overlong_records(samples.records, samples.length),
+            WarningReason.DATA_PITFALL: " ".join(self.pitfalls),
         }
         return [(reason, message) for reason, message in messages.items() if message]
 
@@ -198,6 +206,7 @@ class JobData:
                 self.unused_columns.append(f"In {path}, {unused}")
         if skipped := omissions.describe_skipped():
             self.skipped_records.append(skipped)
+        self.pitfalls += [f"In {path}: {pitfall}" for pitfall in omissions.list_pitfalls()]
         return files
 
     def _provide_dataset(self, source: Source, directory: Path) -> None:
@@ -210,15 +219,13 @@ class JobData:
             parts.append(msgspec.json.encode(selection, order="sorted"))
         if source.is_on_hub():
             parts.append(path.encode())
-        elif path.startswith(S3_SCHEME):
-            files = find_remote_files(path, self._env)
         elif path != SAMPLE_DATA_PATH:
-            files = find_local_files(path)
+            files = self._select_files(path)
         versions = [f"{file.name} {file.size_bytes} {file.version}".encode() for file in files]
         signature = "sample" if path == SAMPLE_DATA_PATH else self._hash([*parts, *versions])
         stamp = directory / _STAMP
         if stamp.exists() and msgspec.json.decode(stamp.read_bytes(), type=_Stamp).signature == signature:
-            self._log(f"data: using the cached tokens of {path}")
+            self._log(f"{DETAIL_PREFIX}data: using the cached tokens of {path}")
             return
         key = signature
         if any(file.local_path for file in files):
@@ -227,17 +234,42 @@ class JobData:
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir(parents=True)
         if self._env.store is not None and self._download(key, directory):
-            self._log(f"data: downloaded the cached tokens of {path} from the checkpoint store")
+            self._log(f"{DETAIL_PREFIX}data: downloaded the cached tokens of {path} from the checkpoint store")
         else:
             if source.is_on_hub():
                 commit, files = download_dataset(source, progress.heartbeat)
-                self._log(f"data: {path}, revision {commit}")
+                self._log(f"{DETAIL_PREFIX}data: {path}, revision {commit}")
             self._tokenize(source, files, directory)
             if self._env.store is not None and self._env.rank == 0:
                 self._upload(key, directory)
         partial_stamp = stamp.with_suffix(".partial")
         partial_stamp.write_bytes(msgspec.json.encode(_Stamp(signature, key)))
         partial_stamp.rename(stamp)
+
+    def _select_files(self, path: str) -> list[RawFile]:
+        """Return the raw files of a source, except those that `training.eval.path` names."""
+        files = self._find_files(path)
+        evaluation = self._training.eval.path
+        if evaluation is not None and evaluation.startswith(("/", S3_SCHEME)):
+            with suppress(ConfigurationError):  # `open_validation_data` reports it.
+                reserved = {_identify(file) for file in self._find_files(evaluation)}
+                files = [file for file in files if _identify(file) not in reserved]
+        if not files:
+            raise ConfigurationError(
+                f"{path} has only the files of training.eval.path, which are never trained on; evaluate on other files"
+            )
+        directory = path.rstrip("/") + "/"
+        names = [file.name.removeprefix(directory) for file in files if file.name.startswith(directory)]
+        suspects = [name for name in names if _EVALUATION_NAME.search(name)]
+        if suspects and len(suspects) < len(files):
+            self.pitfalls.append(
+                f"The model is also trained on {suspects[0]}, because it is in {path}. To prevent that, name only the"
+                " training files, or name this one in training.eval.path (--eval of `finetune`)."
+            )
+        return files
+
+    def _find_files(self, path: str) -> list[RawFile]:
+        return find_remote_files(path, self._env) if path.startswith(S3_SCHEME) else find_local_files(path)
 
     def _tokenize(self, source: Source, files: Sequence[RawFile], directory: Path) -> None:
         if source.path == SAMPLE_DATA_PATH:
@@ -249,7 +281,7 @@ class JobData:
         names = ", ".join(file.name for file in files[:3])
         if len(files) > 3:
             names += f" and {len(files) - 3} more files"
-        self._log(f"data: tokenizing {names} ({total_bytes:,} bytes)")
+        self._log(f"{DETAIL_PREFIX}data: tokenizing {names} ({total_bytes:,} bytes)")
         done_bytes = 0
         reported_at = time.monotonic()
 
@@ -335,6 +367,9 @@ class _ValidationData(JobData):
     def _reject_unused_settings(self) -> None:
         """Accept all settings, because they were written for the training data."""
 
+    def _select_files(self, path: str) -> list[RawFile]:
+        return self._find_files(path)
+
 
 def open_validation_data(
     training: Training, model_dir: Path | None, env: RankEnv, log: Callable[[str], None]
@@ -355,6 +390,10 @@ def open_validation_data(
         return _ValidationData(validation, model_dir, env, log)
     except ConfigurationError as error:
         raise ConfigurationError(f"training.eval.path: {str(error).removeprefix(f'{FIELD}: ')}") from error
+
+
+def _identify(file: RawFile) -> str:
+    return os.path.realpath(file.local_path) if file.local_path else file.name
 
 
 def _get_store_url(key: str) -> str:

@@ -1,4 +1,4 @@
-"""Records what a dataset leaves out of its raw files.
+"""Records what a dataset leaves out of its raw files, and what the chat template adds to them.
 
 It is stored with the tokens, so that every attempt can report it.
 """
@@ -8,11 +8,16 @@ from pathlib import Path
 from typing import Self
 
 import msgspec
+import numpy as np
 
+from ciuic_trainer.data.dataset import NO_LOSS
+
+from .encoder import EncodedRecord
 from .examples import MAX_LISTED_COLUMNS, format_columns
 
 REPORT = "omissions.json"
 MAX_EXAMPLE_CHARACTERS = 500
+MIN_REPORTED_TOKEN_FACTOR = 1.2
 
 
 class Omissions(msgspec.Struct, kw_only=True):
@@ -22,6 +27,13 @@ class Omissions(msgspec.Struct, kw_only=True):
     example: str | None = None
     """The location and the problem of the first skipped record."""
     unused_columns: list[str] = msgspec.field(default_factory=list)
+    answers: int = 0
+    answers_without_reasoning: int = 0
+    split_records: int = 0
+    """The number of conversations that have several samples."""
+    tokens: int = 0
+    repeated_tokens: int = 0
+    """The prompts of all samples but the last one of their conversation."""
 
     @classmethod
     def read(cls, directory: Path) -> Self:
@@ -29,6 +41,13 @@ class Omissions(msgspec.Struct, kw_only=True):
 
     def write(self, directory: Path) -> None:
         (directory / REPORT).write_bytes(msgspec.json.encode(self))
+
+    def add_record(self, record: EncodedRecord) -> None:
+        self.answers += record.answers
+        self.answers_without_reasoning += record.answers_without_reasoning
+        self.split_records += len(record.samples) > 1
+        self.tokens += sum(map(len, record.samples))
+        self.repeated_tokens += sum(int(np.count_nonzero(tokens & NO_LOSS)) for tokens in record.samples[:-1])
 
     def add_invalid_record(self, problem: str) -> None:
         self.skipped += 1
@@ -49,3 +68,20 @@ class Omissions(msgspec.Struct, kw_only=True):
         if not self.unused_columns:
             return None
         return f"these columns are not used: {format_columns(self.unused_columns)}; see training.data.columns"
+
+    def list_pitfalls(self) -> list[str]:
+        """Describe what the chat template makes of the records that their author may not expect."""
+        pitfalls = []
+        if self.answers_without_reasoning:
+            pitfalls.append(
+                f"{self.answers_without_reasoning:,} of {self.answers:,} answers have no reasoning, so the model learns"
+                " to skip it. To keep its reasoning, begin each answer with <think>...</think>."
+            )
+        factor = self.tokens / max(1, self.tokens - self.repeated_tokens)
+        if factor >= MIN_REPORTED_TOKEN_FACTOR:
+            pitfalls.append(
+                f"The chat template drops reasoning or other parts of earlier answers, so {self.split_records:,} of"
+                f" {self.records:,} conversations are split into several samples, and training takes {factor:.1f} times"
+                ' the tokens. To learn only the last answers, give the others "weight": 0.'
+            )
+        return pitfalls

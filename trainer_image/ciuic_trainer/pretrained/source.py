@@ -61,6 +61,11 @@ class Pretrained:
     snapshot: Path | None = None
     """The model's directory in the cache of its hub, if it is from one."""
 
+    @property
+    def is_local(self) -> bool:
+        """Return whether the weights are in a directory, so that opening them downloads nothing."""
+        return (self.spec.pretrained or "").startswith("/")
+
     def describe(self) -> str:
         base = f"{self.spec.pretrained}, revision {self.revision}"
         return f"the adapter {self.adapter.name} for {base}" if self.adapter else base
@@ -129,7 +134,8 @@ class ModelReader:
             return self._locate(adapter.base_model, adapter.base_revision, saved_revision)
         except ConfigurationError as error:
             raise ConfigurationError(
-                f"{error}. The adapter names this model as base_model_name_or_path in {adapter.name}/{ADAPTER_CONFIG}"
+                f"{error}. This is the base model of an adapter. If it has moved, write its new directory as"
+                f" base_model_name_or_path in {adapter.name}/{ADAPTER_CONFIG}"
             ) from error
 
     def _locate(self, name: str, revision: str | None, saved_revision: str | None) -> _Location:
