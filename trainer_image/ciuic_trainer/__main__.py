@@ -145,8 +145,10 @@ def stand_by(directory: Path, modules: Sequence[str]) -> None:
     Returns in each rank of each attempt.
     """
     gc.disable()  # Imports create little garbage, but collection would take a fifth of their time.
-    for name in (f"{__package__}.warm_imports", *modules):
-        importlib.import_module(name)
+    importlib.import_module(f"{__package__}.warm_imports")
+    for name in modules:
+        with suppress(ModuleNotFoundError):  # A rank that needs the module reports it.
+            importlib.import_module(name)
     forking.stand_by(directory)
     gc.enable()
     threads = os.environ.get("OMP_NUM_THREADS", "1").split(",")[0]

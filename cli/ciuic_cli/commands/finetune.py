@@ -112,6 +112,8 @@ def fine_tune(
     if cluster_options.local and not Path(model).exists() and _is_run(model):
         model = str(find_export(Machine(find_root()), model))
     paths = list(dict.fromkeys(map(_spell_data_path, data)))
+    if evaluation is not None and len(paths) > 1:  # A pattern such as data/*.jsonl also matches that file.
+        paths = [path for path in paths if path != _spell_data_path(evaluation)]
     files = {"path": paths[0]} if len(paths) == 1 else {"sources": [{"path": path} for path in paths]}
     training: Json = {
         "model": {"pretrained": _normalize_path(model) if is_local_model(model, Path.cwd()) else model},
@@ -138,7 +140,7 @@ def fine_tune(
     )
     code = start_task(task, cluster_options, detach=detach, dry_run=dry_run, output=output, continues_stopped=True)
     if code == CONFIGURATION_EXIT_CODE:
-        print_hint("To set a field, use --set. For example, `--set lora.rank=8` sets training.lora.rank.")
+        print_hint("If a field must change, use --set. For example, `--set lora.rank=8` sets training.lora.rank.")
     raise typer.Exit(code)
 
 

@@ -15,6 +15,7 @@ from rich.text import Text
 from ciuic_agent.reaper import Reaper
 from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import AGENT_PREFIX, DETAIL_PREFIX, NOTICE_PREFIX, parse_line
+from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.training.spec import EXPORT_DIRECTORY, ExportFormat
 from ciuic_cli.common.console import err, out, print_hint, print_line
@@ -31,6 +32,8 @@ from .runner import Runner
 from .signals import ECHO_SECONDS, USER_SIGNALS
 
 REFRESH_SECONDS = 0.25
+LOGGED_WARNINGS = (Reason.DATA_UNUSED, Reason.TRAINER_LIMITED, Reason.TRAINER_WARNING)
+"""The status only repeats these from the trainer's output, which the terminal has shown."""
 
 
 def run_in_foreground(machine: Machine, job: LocalJob, alerts: Path | None, reaper: Reaper) -> int:
@@ -110,7 +113,9 @@ def _discard_output() -> None:
 def _show_output(runner: Runner, result: Future[None], run: Run, signals: list[int]) -> None:
     """Print the output of the ranks and the changes of the job above a progress bar, until the runner has ended."""
     job = run.summarize(run.job.status)
-    reporter = ProgressReporter("Ctrl+C", first_attempt=job.attempt + 1, shows_states=False)
+    reporter = ProgressReporter(
+        "Ctrl+C", first_attempt=job.attempt + 1, shows_states=False, hidden_warnings=LOGGED_WARNINGS
+    )
     status = None
     unfinished: list[Text] = []
     is_stopping = is_done = False

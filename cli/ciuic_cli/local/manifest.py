@@ -173,8 +173,9 @@ def _read_job(task: Task) -> Json:
     job: Json = {}
     if task.file is not None:
         submission = read_submission(task.file, is_final=False)
+        source = "the job" if isinstance(task.file, Mapping) else task.file
         if submission.warnings:  # No API server will refuse these unknown fields.
-            raise ClientError("\n".join(f"{task.file}: {warning}" for warning in submission.warnings))
+            raise ClientError("\n".join(f"{source}: {warning}" for warning in submission.warnings))
         if len(submission.jobs) > 1:
             raise ClientError(f"{task.file} contains {len(submission.jobs)} jobs; pass a file with one job")
         job = without_nulls(submission.jobs[0])

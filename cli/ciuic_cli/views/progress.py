@@ -1,6 +1,7 @@
 """The messages about a job that accompany its log."""
 
 import re
+from collections.abc import Collection
 
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
@@ -13,7 +14,14 @@ from deepseekjob.cluster.job_summary import JobSummary
 class ProgressReporter:
     """Describes a job's state and its warnings, once for each change."""
 
-    def __init__(self, stop_command: str | None, *, first_attempt: int = 0, shows_states: bool = True) -> None:
+    def __init__(
+        self,
+        stop_command: str | None,
+        *,
+        first_attempt: int = 0,
+        shows_states: bool = True,
+        hidden_warnings: Collection[Reason] = (),
+    ) -> None:
         """Failures before `first_attempt` are old news. A progress bar can take the place of the normal states.
 
         Without `stop_command`, the caller describes failures and restarts itself.
@@ -21,6 +29,7 @@ class ProgressReporter:
         self._first_attempt = first_attempt
         self._shows_states = shows_states
         self._stop_command = stop_command
+        self._hidden_warnings = hidden_warnings
         self._reported: set[str] = set()
 
     def describe_changes(self, job: JobSummary) -> str | None:
@@ -62,7 +71,7 @@ class ProgressReporter:
                 text = f"{job.state}: {_describe_problem(job.problem)}"
             texts[re.sub(r"\d+", "", text)] = text  # Another count or pod is not worth a line.
         for warning in job.other_warnings:
-            if job.state != State.FAILED:
+            if job.state != State.FAILED and warning.reason not in self._hidden_warnings:
                 texts[warning.reason] = f"warning: {_describe_problem(warning)}"
         changes = [text for key, text in texts.items() if key not in self._reported]
         self._reported = set(texts)

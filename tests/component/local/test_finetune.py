@@ -92,6 +92,7 @@ def test_chat_gives_the_answers_of_transformers_with_reasoning_and_several_lines
     (project / "data.jsonl").write_text("\n".join(json.dumps({"messages": messages}) for messages in records))
     options = ("--name", "a", "--lr", "0.005", "--epochs", "25", "--set", "lora.rank=32")
     output = call(project, "finetune", "model", ".", *options).stdout
+    assert output.count("conversations are split") == 1, output
     start = output.partition("step 1/")[0].splitlines()
     assert "Run a completed" in output and len([line for line in start if "warning" not in line]) <= 6, output
     assert "memory: about" in call(project, "logs", "a").stdout

@@ -123,6 +123,12 @@ def test_runs_and_models_are_not_data(path: str) -> None:
     assert list_data_files(path) == before == ["data/a.jsonl"]
 
 
+def test_file_for_evaluation_may_be_among_the_data_files() -> None:
+    Path("b.jsonl").write_text(RECORD)
+    training = print_job("org/model", "data/a.jsonl", "b.jsonl", "--eval", "b.jsonl")["spec"]["training"]
+    assert (training["data"]["path"], training["eval"]["path"]) == ("./data/a.jsonl", "./b.jsonl")
+
+
 def test_any_field_can_be_set_and_several_files_are_sources() -> None:
     Path("b.jsonl").write_text(RECORD)
     assignments = ["lora.rank=8", "training.learningRate.minRatio=1e-2", "lora.targetModules=[q_proj, v_proj]"]
@@ -190,6 +196,7 @@ def test_mistake_in_a_job_file_gets_a_remedy(project: Path, document: dict[str, 
         ("finetune org/model data --store data/a.jsonl/store", "name another one with --store"),
         ("finetune org/model data --set lora.rank", "write FIELD=VALUE"),
         ("finetune org/model data --set lora.r=8", "set training.lora.rank"),
+        ("finetune org/model data --set lora.rnak=8", "^the job: spec.training.lora.rnak is an unknown field"),
         ("finetune org/model data --set lora.rank=many", "lora.rank"),
         ("finetune org/model data --epochs 1 --set epochs=2", "contradicts another option"),
         ("finetune model.Q4_K_M.gguf data", "is a GGUF file"),

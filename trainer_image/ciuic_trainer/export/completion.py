@@ -77,7 +77,7 @@ class CompletionExport:
         weights = list(_list_weights(engine, torch.float32 if lora else description.dtype, device))
         env = self._env
         is_adapter = export.format is ExportFormat.ADAPTER
-        place = export.path or f"the run's directory {EXPORT_DIRECTORY}"
+        place = export.path or f"{EXPORT_DIRECTORY}/ in the run's directory"
         log.info(f"exporting the {'adapter' if is_adapter else 'model'} to {place}")
         # Every rank plans the same files, so each needs the complete description.
         if self._data.overrides_tokenizer or not description.has_tokenizer():

@@ -159,9 +159,9 @@ def _end_early(world: World, status: JobStatus, fault: Fault) -> Plan | None:
     if world.job.capabilities.has_managed_loop and fault.exit_code == CONFIGURATION_EXIT_CODE:
         remedy = "Correct the job's file and apply it again. If you only change the data, restart the job."
         if world.is_attended:
-            remedy = "Correct the settings or the data, and repeat the command."
+            remedy = "Correct what the error names, and repeat the command."
         fault = replace(fault, remedy=remedy)
-        return fail(fault.reason, "its settings must be corrected")
+        return fail(fault.reason, "its settings or files must be corrected")
     if world.is_attended and not status.has_trained and not local_restarts.allows_all_restarts(world.job):
         return fail(fault.reason, "it has never completed a step or a save, and --max-restarts is not set")
     if status.has_trained or fault.is_verified:
