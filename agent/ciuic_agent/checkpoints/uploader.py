@@ -35,6 +35,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from ciuic.protocol.units import format_bytes
+from ciuic.system.priority import yield_to_ranks
 from ciuic_agent.checkpoints.resume_pins import ResumePins
 from ciuic_agent.checkpoints.run_scanner import RunNotOwnedError
 from ciuic_agent.checkpoints.source import CheckpointSource, SourceDamagedError, Upload, UploadContext
@@ -290,6 +291,7 @@ class Uploader:
 
     def _upload_until_stopped(self) -> None:
         """Repeat `work_once`. The pause grows while it fails, and while slot 0 waits for the shards of other pods."""
+        yield_to_ranks()
         failures = idle_rounds = 0
         while not self._worker.stopping:
             try:

@@ -1,8 +1,8 @@
 """Replication of snapshots to a peer's memory, so that they survive the loss of a pod.
 
 Pods form a ring: each holds replicas for the previous slot, and a replacement pod restores from the next slot.
-Replication never blocks training. The source buffer is read without a lock, and the replica is discarded if the buffer
-was overwritten meanwhile. By then the other pods have overwritten that snapshot too.
+Replication never blocks training, and yields the CPU to the ranks. The source buffer is read without a lock, and the
+replica is discarded if the buffer was overwritten meanwhile. By then the other pods have overwritten that snapshot too.
 """
 
 import asyncio
@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
+from ciuic.system.priority import yield_to_ranks
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.parts import copy_parts
 from ciuic_agent.peers.transfer import AUTH_SCHEME
@@ -57,7 +58,7 @@ class Replicator:
         self._errors = OnceLogger(logger)
         self._failing_since: float | None = None
         """The monotonic time of the first failed transfer since the last complete replica."""
-        self._threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix="replication")
+        self._threads = ThreadPoolExecutor(1, "replication", initializer=yield_to_ranks)
         self._lock = threading.Lock()
         """Prevents a transfer from starting to overwrite a replica after its attempt has ended."""
         self._transfer: asyncio.Task[None] | None = None

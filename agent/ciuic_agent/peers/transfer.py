@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ciuic.system.priority import yield_to_ranks
 from ciuic_api.aio.listener import Limits, ThreadedListener
 from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
@@ -187,6 +188,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         if not self._admit():
             return
+        yield_to_ranks()  # This thread serves one connection, and calls use other connections than copies.
         rank, _, name = self.path.removeprefix(f"{PATH}/").partition("/")
         checkpoint = CheckpointId.parse(name)
         tier = self._holder.find_part(int(rank), checkpoint) if rank.isdecimal() and checkpoint else None

@@ -5,14 +5,14 @@ import io
 import sys
 import threading
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import IO, Any, TypeVar
 
-from ciuic.system import cgroup_memory
+from ciuic.system import cgroup_memory, priority
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_store.volume_watch import watch_volume
 
@@ -153,7 +153,8 @@ class TransferPool:
     """Shares `concurrency` parts equally among the running transfers. A part counts until its result is consumed.
 
     The budget shrinks with the free memory. Every transfer may have one part beyond it, so a stalled consumer cannot
-    block others.
+    block others. Parts run at the CPU priority of the thread that asks for them, so an upload can yield to the ranks
+    while a restore does not.
     """
 
     def __init__(self, concurrency: int) -> None:
@@ -161,7 +162,10 @@ class TransferPool:
             with suppress(AttributeError, TypeError):  # The plugin also runs on macOS and Windows.
                 ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 2)
         self._concurrency = concurrency
-        self._threads = ThreadPoolExecutor(concurrency, "transfer")
+        self._threads_by_niceness: dict[int, ThreadPoolExecutor] = defaultdict(
+            partial(ThreadPoolExecutor, concurrency, "transfer")
+        )
+        """An executor starts its threads in `submit`, so they inherit the priority of its callers."""
         self._lock = threading.RLock()  # The garbage collector can close a generator while the lock is held.
         self._transfers = 0
         self._used = 0
@@ -182,10 +186,11 @@ class TransferPool:
         pending: deque[Future[Result]] = deque()
         with self._lock:
             self._transfers += 1
+            threads = self._threads_by_niceness[priority.get_niceness()]
         try:
             while remaining or pending:
                 while remaining and self._reserve(len(pending) * weight, weight):
-                    pending.append(self._threads.submit(function, remaining.popleft()))
+                    pending.append(threads.submit(function, remaining.popleft()))
                 with watch_volume(None):
                     wait([pending[0]])
                 yield pending[0].result()

@@ -2,12 +2,14 @@
 
 import asyncio
 import math
+import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import psutil
 import pytest
 
 from ciuic_agent.peers import heartbeat
@@ -91,6 +93,30 @@ async def test_lost_pod_restores_a_newer_step_from_its_peer_than_from_s3(
     await job.train_to(9, 9)
     for slot in SLOTS:
         await job.wait_for_report(slot, "a replica of step 9", has_replica(9))
+
+
+async def test_uploads_and_copies_yield_to_the_ranks(
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
+) -> None:
+    settings = {"memory_every_steps": 1, "checkpoint_every_steps": 4, "memory_peers": 1}
+    job = ReplicatedJob(agent_server, new_agent, tmp_path, s3, settings=settings)
+    job.start_pods()
+    await job.wait_for_listeners()
+    await job.quiesce(1)
+    await job.start_attempt(1, None)
+    agent = job.agents[0]
+    assert agent.process is not None
+    pids = (agent.process.pid, *agent.children())
+
+    def count_yielding_threads() -> int:
+        threads = [thread for pid in pids for thread in psutil.Process(pid).threads()]
+        return sum(os.getpriority(os.PRIO_PROCESS, thread.id) > os.nice(0) for thread in threads)
+
+    await eventually("only the uploader yields", lambda: count_yielding_threads() == 1)
+    job.set_target_steps(1, 1)
+    await job.wait_for_report(0, "a replica of step 1", has_replica(1))
+    assert count_yielding_threads() >= 3, "the replication and its parts yield too"
+    assert {os.getpriority(os.PRIO_PROCESS, pid) for pid in pids} == {os.nice(0)}
 
 
 async def test_slots_restore_from_memory_s3_and_peer(

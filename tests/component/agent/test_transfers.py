@@ -6,6 +6,7 @@ import random
 import threading
 import zlib
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ciuic.system import cgroup_memory
+from ciuic.system import cgroup_memory, priority
 from ciuic_agent.checkpoints.snapshots import SnapshotSource, fetch_checkpoint
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import CheckpointId
@@ -60,6 +61,19 @@ def test_transfers_share_one_budget_and_a_stalled_one_blocks_no_other() -> None:
     assert len(list(pool.map(lambda _: together.wait(), range(4)))) == 4
 
 
+def test_parts_run_at_the_priority_of_their_transfer() -> None:
+    pool = TransferPool(4)
+
+    def list_priorities() -> set[int]:
+        return set(pool.map(lambda _: priority.get_niceness(), range(20)))
+
+    normal = priority.get_niceness()
+    assert list_priorities() == {normal}
+    with ThreadPoolExecutor(1, initializer=priority.yield_to_ranks) as background:
+        assert background.submit(list_priorities).result() == {min(19, normal + priority.BACKGROUND_NICENESS)}
+    assert list_priorities() == {normal}
+
+
 def test_request_body_can_be_read_as_awscrt_does() -> None:
     body = RequestBody(memoryview(b"abc"))
     buffer = memoryview(bytearray(2))
@@ -74,7 +88,8 @@ def test_transfers_leave_most_free_memory_to_the_script(
     monkeypatch.setattr(cgroup_memory, "read_memory_stats", lambda: stats)
     monkeypatch.setattr(transfers, "_sample_free_bytes", transfers._sample_free_bytes.__wrapped__)
     pool = TransferPool(64)
-    with patch.object(pool._threads, "submit", wraps=pool._threads.submit) as submit:
+    threads = pool._threads_by_niceness[priority.get_niceness()]
+    with patch.object(threads, "submit", wraps=threads.submit) as submit:
         next(pool.map(str, range(100)))
     assert submit.call_count == parts
 
