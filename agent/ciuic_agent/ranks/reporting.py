@@ -221,6 +221,7 @@ class MetricsTracker:
             learning_rate=progress.learning_rate,
             gradient_norm=_encode_loss(progress.gradient_norm),
             skipped_steps=progress.skipped_steps,
+            save_milliseconds=progress.save_microseconds // 1000,
         )
 
 

@@ -38,7 +38,7 @@ class ProgressMark(Schema):
     elapsed_milliseconds: int
     """Time since the ranks first started, excluding suspensions."""
     productive_milliseconds: int
-    """The part of the elapsed time that was spent on steps that were not lost."""
+    """The part of the elapsed time that was spent on steps that were not lost, without the pauses of saves."""
 
 
 class Goodput(Schema):
@@ -52,6 +52,8 @@ class Goodput(Schema):
     """When the current suspension began, in RFC 3339 format with milliseconds. Accounting is paused while it is set."""
     attempt: int = 0
     """The attempt that completed the latest step. The time between its steps counts as productive."""
+    save_milliseconds: int = 0
+    """The pauses of this attempt's saves that have been subtracted from that time."""
     step_offset: int = 0
     """The number added to the job's step in `marks`, if a script counts from zero again and had no checkpoint
     restored."""

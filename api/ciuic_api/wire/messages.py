@@ -348,6 +348,8 @@ class Metrics(Message, frozen=True, kw_only=True):
     gradient_norm: Loss | None = None
     skipped_steps: Int64 = 0
     """The number of completed steps whose optimizer update was skipped."""
+    save_milliseconds: Int64 = 0
+    """The time for which saves have paused the training process since it started."""
     values: Annotated[tuple[NamedValue, ...], limit(MAX_VALUES)] = ()
     is_step_from_log: bool = False
     """Whether only a log rule provides `step`. It then places the metrics in charts, but is no evidence of progress."""

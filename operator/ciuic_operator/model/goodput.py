@@ -1,8 +1,8 @@
 """Goodput accounting measures how much of a job's time produced training progress that was not lost.
 
-The time between two completed steps of the same attempt is productive. Startup and recovery, up to the first completed
-step, are not. Restoring a checkpoint discards the productive time after its step, so repeated work counts only once.
-The effective training time ratio (ETTR) is productive time divided by elapsed time.
+The time between two completed steps of the same attempt is productive, apart from the pauses of saves. Startup and
+recovery, up to the first completed step, are not. Restoring a checkpoint discards the productive time after its step,
+so repeated work counts only once. The effective training time ratio (ETTR) is productive time divided by elapsed time.
 """
 
 from datetime import UTC, datetime
@@ -60,17 +60,31 @@ def record_resumption(goodput: Goodput, now: datetime) -> Goodput:
     )
 
 
-def record_step(goodput: Goodput, attempt: int, step: int, at: datetime) -> Goodput:
-    """Record that a training step was completed at the given time. Steps that are already recorded are ignored."""
+def record_step(
+    goodput: Goodput, attempt: int, step: int, at: datetime, save_milliseconds: int | None = None
+) -> Goodput:
+    """Record that a training step was completed at the given time. Steps that are already recorded are ignored.
+
+    `save_milliseconds` is the sum of all pauses for saves in the training process, or None if it is not reported now.
+    """
     last = goodput.marks[-1]
     if step <= last.step:
         return goodput
     elapsed = elapsed_milliseconds(goodput, at)
     productive = last.productive_milliseconds
+    subtracted = max(0, save_milliseconds or 0)
     if attempt == goodput.attempt:
-        productive += elapsed - last.elapsed_milliseconds
+        interval = elapsed - last.elapsed_milliseconds
+        reported = goodput.save_milliseconds if save_milliseconds is None else subtracted
+        is_new_process = reported < goodput.save_milliseconds  # A command can run several trainings.
+        earlier = 0 if is_new_process else goodput.save_milliseconds
+        # A pause is reported when it ends, so it may have begun before this interval. Later ones get the rest.
+        pause = min(interval, reported - earlier)
+        productive += interval - pause
+        subtracted = earlier + pause
     mark = ProgressMark(step=step, elapsed_milliseconds=elapsed, productive_milliseconds=productive)
-    return goodput.model_copy(update={"attempt": attempt, "marks": _downsample_marks((*goodput.marks, mark))})
+    marks = _downsample_marks((*goodput.marks, mark))
+    return goodput.model_copy(update={"attempt": attempt, "save_milliseconds": subtracted, "marks": marks})
 
 
 def record_restore(goodput: Goodput, step: int) -> Goodput:

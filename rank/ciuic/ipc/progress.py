@@ -41,6 +41,7 @@ _INTEGERS = (
     "total_steps",
     "epoch_records",
     "epoch_steps",
+    "save_microseconds",
 )
 _FLOATS = (
     "updated_at_seconds",
@@ -164,6 +165,8 @@ class Progress:
     epoch_steps: int = 0
     learning_rate: float | None = None
     gradient_norm: float | None = None
+    save_microseconds: int = 0
+    """The time that this process has spent in the checkpoint phase, up to its last update."""
 
 
 class ProgressWriter:
@@ -290,7 +293,11 @@ class ProgressWriter:
 
     def _write(self, progress: Progress, *, record_duration: bool = True) -> None:
         before = self._current
-        self._current = progress = replace(progress, updated_at_seconds=time.monotonic())
+        now = time.monotonic()
+        save_microseconds = before.save_microseconds
+        if before.phase is Phase.CHECKPOINT and before.updated_at_seconds:
+            save_microseconds += round(1e6 * (now - before.updated_at_seconds))
+        self._current = progress = replace(progress, updated_at_seconds=now, save_microseconds=save_microseconds)
         if record_duration:
             self._record_duration(before, progress)
         self._sequence += 1

@@ -53,6 +53,13 @@ def test_phases_between_polls_are_counted(measure: Callable[..., dict[str, tuple
     assert measure((1.0, enter(Phase.STEP)), *snapshots)["checkpoint"] == (30, 0.02)
 
 
+def test_record_sums_the_time_of_saves(measure: Callable[..., object], tmp_path: Path) -> None:
+    save = [(3.0, enter(Phase.CHECKPOINT)), (0.5, enter(Phase.CHECKPOINT)), (1.5, enter(Phase.STEP))]
+    measure(*save, (4.0, enter(Phase.EVAL)), *save, (7.0, step(1)))
+    record = ProgressReader(tmp_path / "record").read()
+    assert record is not None and record.save_microseconds == 4_000_000
+
+
 def test_sample_is_the_whole_phase_or_the_longest_part_of_a_step(
     measure: Callable[..., dict[str, tuple[int, float]]],
 ) -> None:

@@ -4,13 +4,14 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
+import msgspec
 import pytest
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.status.goodput import Goodput, ProgressMark, Stages
 from ciuic_api.status.job import Failure
 from ciuic_api.wire.lineage import Attempt
-from ciuic_api.wire.messages import RankState, Report, Tier
+from ciuic_api.wire.messages import Metrics, RankState, Report, Tier
 from ciuic_operator import planner
 from ciuic_operator.model import goodput
 from ciuic_operator.model.goodput import (
@@ -127,6 +128,26 @@ def test_slow_step_counts_as_productive() -> None:
     assert scenario.status.ettr == "0.800"
     scenario.trains(200, 10)
     assert scenario.status.ettr == "0.900"
+
+
+@pytest.mark.parametrize(
+    ("totals_seconds", "lost_seconds"),
+    [
+        pytest.param((4, 4, 7), 7, id="two saves"),
+        pytest.param((25, 25, 25), 25, id="a save that is reported late"),
+        pytest.param((4, None, 7), 7, id="a missing report"),
+        pytest.param((4, 1, 2), 6, id="a second training"),
+        pytest.param((10**12, 10**12, 10**12), 30, id="a false report"),
+    ],
+)
+def test_pauses_of_saves_are_lost(totals_seconds: tuple[int | None, ...], lost_seconds: int) -> None:
+    scenario = make_trained_job()
+    for step, total_seconds in enumerate(totals_seconds, start=10):
+        metrics = None if total_seconds is None else Metrics(step=step, save_milliseconds=total_seconds * SECOND)
+        leader = msgspec.structs.replace(training_report(0, 1, step), metrics=metrics)
+        scenario.at(10 + 10 * step, leader, training_report(1, 1, step))
+    assert scenario.status.goodput is not None
+    assert scenario.status.goodput.marks[-1].productive_milliseconds == (110 - lost_seconds) * SECOND
 
 
 def test_restore_from_memory_records_lost_steps_and_stages() -> None:

@@ -213,7 +213,7 @@ export const TEXTS = {
   "lost.replacement": ["Stopping ranks, waiting for pods", "终止进程、等待 Pod"],
   "lost.restart": ["Restoring and restarting", "恢复检查点并重启"],
   "lost.repeated": ["Repeated steps (estimate)", "重复训练的步（估算）"],
-  "lost.other": ["Other", "其他"],
+  "lost.other": ["Saves and other pauses", "保存及其他停顿"],
   "lost.ongoing": ["Current interruption", "当前中断"],
 
   "logs.agent": ["Agent lines", "显示 agent 日志"],

@@ -178,7 +178,8 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         record, after = _record_script_resume(world, record, after)
         is_start_known = True
     if is_start_known:
-        record = goodput.record_step(record, before.attempt, completed + record.step_offset, until)
+        save_milliseconds = _get_save_milliseconds(world, before.attempt)
+        record = goodput.record_step(record, before.attempt, completed + record.step_offset, until, save_milliseconds)
     if after.ranks_started and not before.ranks_started:
         record = goodput.record_resumption(record, world.now)
         if capabilities.has_managed_loop:
@@ -197,6 +198,14 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         ettr=goodput.compute_ettr(record, at),
         ettr_last_hour=goodput.compute_ettr_last_hour(record, at),
     )
+
+
+def _get_save_milliseconds(world: World, attempt: int) -> int | None:
+    """Return how long rank 0 has paused for saves. The other ranks wait for it, or it waits for them."""
+    leader = world.get_leader_report(attempt)
+    if leader is None or leader.metrics is None:
+        return None
+    return leader.metrics.save_milliseconds
 
 
 def _record_script_resume(world: World, record: Goodput, after: JobStatus) -> tuple[Goodput, JobStatus]:
