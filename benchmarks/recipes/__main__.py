@@ -3,7 +3,6 @@
 It updates docs/measurements/benchmarks.md. `make gen` copies the durations from there to the recipes' table.
 """
 
-import importlib
 import math
 import multiprocessing
 import os
@@ -12,7 +11,6 @@ import tempfile
 from concurrent.futures import ProcessPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 from ciuic.hook.saves.schedule import choose_interval_seconds
 from ciuic_api.training.defaults import EVALUATIONS_PER_RUN
@@ -22,22 +20,22 @@ from ciuic_trainer.checkpoints.schedule import OVERHEAD_FRACTION
 from tests.support import benchmark_report, simulated_gpus
 from tools.recipes import RECIPES, RESULTS_HEADING, Recipe
 
-from .model import HOST_SPEEDUP, ControlResult, TrainerResult
+from .model import HOST_SPEEDUP, TrainerResult
 
 EPOCH_RECORDS = 18_700
 SNAPSHOT_BYTES_PER_SECOND = 2e9
-TARGET_SPEEDUP = 1.3
-CONTROL_BATCH_SIZE = 4
 
 
-def _call(function: str, *arguments: Any) -> Any:
-    return getattr(importlib.import_module("benchmarks.recipes.rank"), function)(*arguments)
+def _run_trainer(recipe: Recipe, directory: Path) -> TrainerResult:
+    from .rank import run_trainer  # Only the new process may import PyTorch.
+
+    return run_trainer(recipe, directory)
 
 
-def run_rank(function: str, *arguments: Any) -> Any:
-    """Call a function of rank.py in a new process, which loads the libraries that `simulate_gpu` has selected."""
+def run_rank(recipe: Recipe, directory: Path) -> TrainerResult:
+    """Run rank.py in a new process, which loads the libraries that `simulate_gpu` has selected."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool:
-        return pool.submit(_call, function, *arguments).result()
+        return pool.submit(_run_trainer, recipe, directory).result()
 
 
 def simulate_gpu(directory: Path) -> None:
@@ -74,36 +72,14 @@ def describe_recipe(recipe: Recipe, result: TrainerResult) -> str:
     )
 
 
-def compare_with_control(recipe: Recipe, result: TrainerResult, batch_size: int) -> str:
-    control: ControlResult = run_rank("run_control", recipe, result.lengths, batch_size)
-    tokens = sum(result.lengths)
-    rows = ""
-    for gpu in recipe.gpus:
-        speed = tokens / result.step.compute_seconds(gpu)
-        control_speed = tokens / control.step.compute_seconds(gpu)
-        verdict = "met" if speed >= TARGET_SPEEDUP * control_speed else "missed"
-        rows += (
-            f"| {recipe.name} | {gpu} | {batch_size} | {control.allocated_bytes / GIB:.1f} | {control_speed:,.0f}"
-            f" | {speed:,.0f} | {speed / control_speed:.2f}x ({verdict}) |\n"
-        )
-    return rows
-
-
 def main() -> None:
     commit = benchmark_report.get_commit()
-    recipe_rows = control_rows = ""
+    recipe_rows = ""
     with tempfile.TemporaryDirectory() as directory:
         simulate_gpu(Path(directory))
         for recipe in RECIPES:
-            training, ranks, _ = recipe.plan()
-            result = run_rank("run_trainer", recipe, Path(tempfile.mkdtemp(dir=directory)))
+            result = run_rank(recipe, Path(tempfile.mkdtemp(dir=directory)))
             recipe_rows += describe_recipe(recipe, result)
-            if training.is_quantized:  # The control's model would not fit these GPUs.
-                continue
-            if training.expert_parallel == 1 and recipe.nodes == 1:
-                control_rows += compare_with_control(recipe, result, CONTROL_BATCH_SIZE)
-            if ranks == 1:
-                control_rows += compare_with_control(recipe, result, 1)
     del os.environ["LD_PRELOAD"]
     text = f"""{RESULTS_HEADING}
 
@@ -114,7 +90,7 @@ nothing. The trainer, DeepSpeed and PyTorch's allocator are real, and the alloca
 The memory is the peak with full rows, without the buffers of CUDA and NCCL. The counts are for one GPU and one step.
 
 | recipe | estimated GiB | allocated GiB | passes x tokens | launches | GB sent | CPU seconds \
-| modeled seconds | modeled save (target: 2%) | modeled duration |
+| modeled seconds | modeled save | modeled duration |
 | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |
 {recipe_rows}
 **The last three columns come from [a model](../../benchmarks/recipes/model.py) that no real GPU has confirmed.**
@@ -128,16 +104,6 @@ It assumes the following:
 - A save computes the digests and copies {SNAPSHOT_BYTES_PER_SECOND / 1e9:.0f} GB/s for each GPU, as often as the \
 schedule ever allows.
 - A run evaluates {EVALUATIONS_PER_RUN + 1} times. The download, the start and the export take no time.
-
-## Recipes compared with transformers
-
-The same run models a control with the same records in each step: transformers with ZeRO-2, activation checkpointing and
-padded micro-batches. Most of the difference is padding, so expect much less against a framework that packs records.
-On one GPU, a micro-batch of 1 has no padding either. The control's memory is not limited.
-
-| recipe | GPU | control's micro-batch | control's GiB | control's modeled tokens/s | recipe's modeled tokens/s \
-| ratio (target: {TARGET_SPEEDUP}x) |
-| --- | --- | --- | --- | --- | --- | --- |
-{control_rows}"""
+"""
     print(text)
     benchmark_report.write(text)

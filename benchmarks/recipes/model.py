@@ -51,8 +51,3 @@ class TrainerResult(NamedTuple):
     passes: int
     estimated_bytes: int
     allocated_bytes: int
-
-
-class ControlResult(NamedTuple):
-    step: Work
-    allocated_bytes: int

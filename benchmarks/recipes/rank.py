@@ -1,4 +1,4 @@
-"""Runs rank 0 of a recipe or of its control at full size. Each run needs a process of its own."""
+"""Runs rank 0 of a recipe at full size. Each run needs a process of its own."""
 
 import json
 import math
@@ -9,10 +9,7 @@ from statistics import NormalDist
 from typing import Any
 from unittest.mock import patch
 
-import deepspeed
 import torch
-from peft import LoraConfig, get_peft_model
-from transformers import AutoConfig, AutoModelForCausalLM
 
 from ciuic_api.training.spec import Training
 from ciuic_trainer.checkpoints.snapshot import compute_state_digests
@@ -25,7 +22,7 @@ from tests.support.processes.ranks import single_rank_env
 from tools.recipes import CONFIGS, Recipe
 
 from .counting import NEXT_GROUP_SIZE, measure
-from .model import ControlResult, TrainerResult
+from .model import TrainerResult
 
 PROMPT_TOKENS = 45
 TEMPLATE_TOKENS = 22
@@ -93,43 +90,6 @@ def run_trainer(recipe: Recipe, directory: Path) -> TrainerResult:
         estimated_bytes=job.estimated_memory_bytes,
         allocated_bytes=torch.cuda.max_memory_allocated(),
     )
-
-
-def run_control(recipe: Recipe, lengths: list[int], micro_batch_size: int) -> ControlResult:
-    """Train on padded records with plain transformers, ZeRO-2 and activation checkpointing."""
-    training, ranks, _ = recipe.plan()
-    _join_as_rank_0(ranks)
-    patch("transformers.masking_utils.find_packed_sequence_indices", _skip).start()
-    records = ranks * micro_batch_size
-    # All ranks wait for the longest record of a pass.
-    widths = [max(lengths[start : start + records]) for start in range(0, len(lengths), records)]
-    with torch.device("cuda"):
-        model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**_get_config(training)), dtype=torch.bfloat16)
-    model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": True})
-    if training.lora is not None:
-        model.enable_input_require_grads()
-        adapters = LoraConfig(r=training.lora.get_rank(), target_modules="all-linear")
-        model = get_peft_model(model, adapters, autocast_adapter_dtype=False)
-    config = {
-        "train_micro_batch_size_per_gpu": micro_batch_size,
-        "gradient_accumulation_steps": len(widths),
-        "gradient_clipping": 1.0,
-        "bf16": {"enabled": True},
-        "zero_optimization": {"stage": 2},
-    }
-    optimizer = torch.optim.AdamW([weight for weight in model.parameters() if weight.requires_grad], fused=True)
-    deepspeed.init_distributed("nccl", dist_init_required=False)
-    engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
-    engine.train()
-
-    def step() -> None:
-        for width in widths:
-            tokens = torch.zeros(micro_batch_size, width, dtype=torch.int64, device="cuda")
-            engine.backward(engine(input_ids=tokens, labels=tokens, use_cache=False).loss)
-            engine.step()
-
-    step()
-    return ControlResult(measure(step, recipe.record_tokens), torch.cuda.max_memory_allocated())
 
 
 def _skip(*_arguments: object, **_options: object) -> None:
