@@ -2,6 +2,7 @@
 
 import math
 import statistics
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,8 +14,8 @@ RUNNING_SECONDS = 10.0
 """The target time from the restart decision until the ranks are running."""
 NEXT_STEP_SECONDS = {"Memory": 3.0, "Store": 5.0}
 """The target median time from a killed rank to the next step, by restore tier."""
-MIN_ATTRIBUTION_RATE = 0.9
-"""The minimum fraction of injections that must be attributed to the correct rank."""
+MIN_TIMED_INJECTIONS = 10
+"""The times of a fault with fewer injections are not published."""
 Record = dict[str, dict[str, Any]]
 """Maps each fault class to its injections and their commit, code hash, date and machine."""
 
@@ -43,42 +44,49 @@ class Injection:
     """The number of unnecessary restarts and replacements of healthy pods."""
 
 
-def table(record: Record) -> str:
-    head = (
-        "| fault | n | detection, p50 / p95 | correct attribution | reason | action | restart, p50 / p95"
-        " | next step, p50 / p95 | restored from | max lost steps | wrong actions | target | commit |"
-    )
-    rows = [row(case, injections(results), results["commit"]) for case in ALL if (results := record.get(case.name))]
-    return "\n".join([head, "|" + " --- |" * 13, *rows])
+def render_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    lines = [header, ["---"] * len(header), *rows]
+    return "\n".join(f"| {' | '.join(map(str, line))} |" for line in lines)
 
 
-def injections(results: dict[str, Any]) -> list[Injection]:
-    return [Injection(**injection) for injection in results["injections"]]
+def list_results(record: Record) -> Iterator[tuple[Case | Outage, list[Injection], str]]:
+    """Yield each fault that has been injected, its injections and their commit."""
+    for case in ALL:
+        if results := record.get(case.name):
+            yield case, [Injection(**injection) for injection in results["injections"]], results["commit"]
 
 
-def row(case: Case | Outage, samples: list[Injection], commit: str) -> str:
-    restarts = is_restarted(case)
-    right = (
-        f"{sum(injection.blamed == injection.target for injection in samples)} of {len(samples)}"
-        if samples[0].target is not None
-        else ""
-    )
-    cells = (
-        f"`{case.name}`: {case.description}",
-        len(samples),
-        format_percentiles([injection.detected for injection in samples]) if restarts or case.warning else "",
-        right,
-        ", ".join(sorted({injection.reason for injection in samples} - {""})),
-        action(case, samples),
-        format_percentiles([injection.running for injection in samples]) if restarts else "",
-        format_percentiles([injection.next_step for injection in samples]) if restarts else "",
-        ", ".join(sorted({injection.tier.lower() for injection in samples})),
-        max(injection.lost_steps for injection in samples),
-        sum(injection.wrong for injection in samples),
-        describe_missed_targets(case, samples),
-        commit,
-    )
-    return f"| {' | '.join(str(cell) for cell in cells)} |"
+def render_times(record: Record) -> str:
+    rows = []
+    for case, samples, _ in list_results(record):
+        if isinstance(case, Case) and is_restarted(case) and len(samples) >= MIN_TIMED_INJECTIONS:
+            detection = format_times([injection.detected for injection in samples])
+            restart = format_times([injection.running for injection in samples])
+            next_step = format_times([injection.next_step for injection in samples])
+            rows.append((f"`{case.name}`", len(samples), detection, restart, next_step, judge_times(case, samples)))
+    return render_table(("fault", "n", "detection", "restart", "next step", "target"), rows)
+
+
+def render_outcomes(record: Record) -> str:
+    rows = []
+    for case, samples, commit in list_results(record):
+        attribution = ""
+        if samples[0].target is not None:
+            attribution = f"{sum(injection.blamed == injection.target for injection in samples)} of {len(samples)}"
+        cells = (
+            f"`{case.name}`: {case.description}",
+            len(samples),
+            attribution,
+            ", ".join(sorted({injection.reason for injection in samples} - {""})),
+            action(case, samples),
+            ", ".join(sorted({injection.tier.lower() for injection in samples})),
+            max(injection.lost_steps for injection in samples),
+            sum(injection.wrong for injection in samples),
+            commit,
+        )
+        rows.append(cells)
+    header = ("fault", "n", "correct attribution", "reason", "action", "restored from", "max lost steps")
+    return render_table((*header, "wrong actions", "commit"), rows)
 
 
 def is_restarted(case: Case | Outage) -> bool:
@@ -95,27 +103,21 @@ def action(case: Case | Outage, samples: list[Injection]) -> str:
     return prefix + ("restarted" if any(injection.wrong for injection in samples) else "nothing restarted")
 
 
-def describe_missed_targets(case: Case | Outage, samples: list[Injection]) -> str:
+def judge_times(case: Case, samples: list[Injection]) -> str:
     """Describe the missed targets, or return "met" if there are none."""
-    named = sum(injection.blamed == injection.target for injection in samples) / len(samples)
-    late = {
-        f"correct attribution in {MIN_ATTRIBUTION_RATE:.0%}": named < MIN_ATTRIBUTION_RATE,
-        "no wrong action": any(injection.wrong for injection in samples),
-    }
-    if isinstance(case, Case) and case.warning is None:
-        seen = p95([injection.detected for injection in samples])
-        running = p95([injection.running for injection in samples])
-        late[f"detection within {case.detection_target_seconds:g} s"] = seen > case.detection_target_seconds
-        late[f"restart within {RUNNING_SECONDS:g} s"] = running > RUNNING_SECONDS and not case.waits
-        for tier, seconds in NEXT_STEP_SECONDS.items() if case.kills else ():
-            took = [injection.next_step for injection in samples if injection.tier == tier]
-            late[f"next step within {seconds:g} s from {tier.lower()}"] = (
-                bool(took) and statistics.median(took) > seconds
-            )
-    return "; ".join(f"missed: {description}" for description, is_late in late.items() if is_late) or "met"
+    missed = []
+    if p95([injection.detected for injection in samples]) > case.detection_target_seconds:
+        missed.append(f"detection within {case.detection_target_seconds:g} s")
+    if p95([injection.running for injection in samples]) > RUNNING_SECONDS and not case.waits:
+        missed.append(f"restart within {RUNNING_SECONDS:g} s")
+    for tier, seconds in NEXT_STEP_SECONDS.items() if case.kills else ():
+        took = [injection.next_step for injection in samples if injection.tier == tier]
+        if took and statistics.median(took) > seconds:
+            missed.append(f"next step within {seconds:g} s from {tier.lower()}")
+    return f"missed: {', '.join(missed)}" if missed else "met"
 
 
-def format_percentiles(samples: list[float]) -> str:
+def format_times(samples: list[float]) -> str:
     return f"{statistics.median(samples):.2f} / {p95(samples):.2f}"
 
 
@@ -131,40 +133,34 @@ def report(record: Record) -> str:
     commits = "\n".join(provenance.values())
     return f"""# Fault injection results
 
-`make bench NAME=failures` injects each fault into a running job and measures the recovery.
-`INJECTIONS` sets the number of injections
-per fault. One machine without a GPU runs the cluster, S3 and all ranks. [failures.json](failures.json) has one \
-line per injection.
+`make bench NAME=failures` injects each fault into a running job of the built-in trainer. `CLASSES` selects faults, and
+`INJECTIONS` sets their number. One machine without a GPU runs the cluster, S3 and all ranks.
+[failures.json](failures.json) has one line per injection. For a script, see the [comparison](comparison.md).
 
-## Results
+## Recovery times
 
-Times are in seconds.
+Times are shown only for faults with at least {MIN_TIMED_INJECTIONS} injections. Each cell has the p50 and the p95 \
+in seconds.
+With fewer than 20 injections, the p95 is the slowest one.
 
-- **Detection** is the time from the injection until the operator decides to restart or reports the problem.
+- **Detection** is the time from the injection until the operator decides to restart.
 - **Restart** is the time from that decision until the new ranks have completed the rendezvous and loaded their shards.
 - **Next step** is the time from the injection to the next completed step.
-- A **wrong action** is an unnecessary restart or the replacement of a healthy pod.
 
-{table(record)}
+{render_times(record)}
 
-All injections are counted. With fewer than 20 injections, the p95 is the slowest one.
+The targets for the p95 are a detection within 3 s for a crash and 35 s for a hang with a suspect rank, and a restart
+within 10 s. After a killed rank, the target for the p50 of the next step is 3 s from memory and 5 s from S3.
 
-## Targets
+A single-pod job has no peer to detect a lost node, so it waits about 6 minutes for Kubernetes. The target for hangs
+does not apply to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is set. Those stalls count
+as hangs after 10 minutes at the earliest. See [the design](../design/fault-detection.md#hangs).
 
-| measurement | target |
-| --- | --- |
-| detection of a crash, p95 | 3 s, or 15 s if the operator must restart first |
-| detection of a hang, p95 | 35 s, or 95 s without a suspect rank |
-| detection of a lost node, p95 | 20 s |
-| restart, p95 | 10 s; `image-gone`, `gpu-access` and `fabric-manager` have no restart target |
-| next step after a killed rank, p50 | 3 s from memory, 5 s from S3 |
-| correct attribution | 90% of injections |
-| wrong actions | none |
+## Outcomes
 
-A single-pod job has no peer to detect a lost node, so it waits about 6 minutes for Kubernetes. The hang targets do \
-not apply
-to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is set. Those stalls count as hangs after
-10 minutes at the earliest. See [the design](../design/fault-detection.md#hangs).
+A **wrong action** is an unnecessary restart or the replacement of a healthy pod. All injections are counted.
+
+{render_outcomes(record)}
 
 ## Method
 
@@ -176,9 +172,7 @@ Phase timeouts are learned, with a minimum of 30 s. Hangs are injected into thre
 computation.
 - Outages last 30 s, and stalled watches 90 s. An outage with an expected warning lasts until it is reported, which
   takes about a minute.
-- For `memory`, times start when the rank exits.
-- For `gpu`, times start at the GPU fault, and the rank is killed as soon as the fault is reported. The job uses a fake
-  NVML library and a fake trainer.
+- For `gpu`, the rank is killed as soon as the fault is reported. The job uses a fake NVML library and a fake trainer.
 - `gpu-access`, `fabric-manager` and `nccl-network` run real PyTorch with CUDA and NCCL calls on
   [simulated GPUs](../design/tools-and-tests.md#simulated-gpus).
 

@@ -1,9 +1,12 @@
 """Test how the fault matrix resumes and how it renders its table."""
 
+from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from benchmarks.fault_matrix.__main__ import INJECTIONS, add, list_pending
-from benchmarks.fault_matrix.report import Injection, Record, table
+from benchmarks.fault_matrix.report import MIN_TIMED_INJECTIONS, Injection, Record, render_outcomes, render_times
 from ciuic_api.wire.messages import Tier
 
 KILLED: dict[str, Any] = {
@@ -39,29 +42,39 @@ def test_table_shows_recovery_action() -> None:
     record: Record = {}
     for item in (KILLED, KILLED | {"failure": "delete-pod", "replaced": 1}):
         add(record, Injection(**item), PROVENANCE)
-    head, line, *rows = table(record).splitlines()
+    head, line, *rows = render_outcomes(record).splitlines()
     column = head.split(" | ").index("action")
     assert [row.split(" | ")[column] for row in rows] == ["ranks restarted in their pods", "pod replaced"]
     assert len({text.count(" |") for text in (head, line, *rows)}) == 1
 
 
-def cells(**changes: Any) -> dict[str, str]:
-    """Return the table cells for one injection, by column name."""
+def read_rows(render: Callable[[Record], str], count: int, **changes: Any) -> list[dict[str, str]]:
+    """Return the cells of a table for equal injections, by column name."""
     record: Record = {}
-    add(record, Injection(**(KILLED | changes)), PROVENANCE)
-    head, _, row = (line.strip("| ").split(" | ") for line in table(record).splitlines())
-    return dict(zip(head, row, strict=True))
+    for _ in range(count):
+        add(record, Injection(**(KILLED | changes)), PROVENANCE)
+    head, _line, *rows = (line.strip("| ").split(" | ") for line in render(record).splitlines())
+    return [dict(zip(head, row, strict=True)) for row in rows]
+
+
+def judge(**changes: Any) -> str:
+    return read_rows(render_times, MIN_TIMED_INJECTIONS, **changes)[0]["target"]
+
+
+def test_few_injections_show_no_times() -> None:
+    assert read_rows(render_times, MIN_TIMED_INJECTIONS - 1) == []
 
 
 def test_next_step_target_applies_to_killed_ranks() -> None:
-    assert cells(next_step=2.9)["target"] == "met"
-    assert cells(next_step=3.1)["target"] == "missed: next step within 3 s from memory"
-    assert cells(next_step=3.1, tier=Tier.STORE)["target"] == "met"
-    assert cells(next_step=5.1, tier=Tier.STORE)["target"] == "missed: next step within 5 s from store"
-    assert cells(next_step=9.0, failure="delete-pod", replaced=1)["target"] == "met"
+    assert judge(next_step=2.9) == "met"
+    assert judge(next_step=3.1) == "missed: next step within 3 s from memory"
+    assert judge(next_step=3.1, tier=Tier.STORE) == "met"
+    assert judge(next_step=5.1, tier=Tier.STORE) == "missed: next step within 5 s from store"
+    assert judge(next_step=9.0, failure="delete-pod", replaced=1) == "met"
 
 
-def test_restart_during_outage_misses_target() -> None:
+@pytest.mark.parametrize(("wrong", "action"), [(0, "nothing restarted"), (1, "restarted")])
+def test_restart_during_outage_is_a_wrong_action(wrong: int, action: str) -> None:
     outage = {"failure": "api-server", "reason": "", "target": None, "blamed": None, "tier": ""}
-    assert (row := cells(**outage))["action"] == "nothing restarted" and row["target"] == "met"
-    assert (row := cells(**outage, wrong=1))["action"] == "restarted" and row["target"] == "missed: no wrong action"
+    (row,) = read_rows(render_outcomes, 1, **outage, wrong=wrong)
+    assert (row["action"], row["wrong actions"]) == (action, str(wrong))
