@@ -3,9 +3,10 @@
 import importlib
 import subprocess
 import sys
-from contextlib import nullcontext
+from contextlib import ExitStack
 from dataclasses import dataclass
 
+from benchmarks.operator_logs import keep_operator_logs
 from tests.support import ROOT, host_load
 
 
@@ -23,7 +24,9 @@ BENCHMARKS = {
     "failures": Benchmark("fault_matrix.__main__", "Each class of fault; takes hours and resumes", uses_cluster=True),
     "endurance": Benchmark("endurance.__main__", "A script through an hour of faults", uses_cluster=True),
     "comparison": Benchmark(
-        "comparison.__main__", "Recoveries and saves of 1 GB, compared with other launchers", uses_cluster=True
+        "comparison.__main__",
+        "A whole run compared with torchrun; takes hours and resumes",
+        uses_cluster=True,
     ),
     "compatibility": Benchmark(
         "compatibility.__main__", "Real frameworks through four faults; needs root", measures_time=False
@@ -61,7 +64,11 @@ def main() -> None:
         if result.returncode != 0:
             sys.exit(result.returncode)
     try:
-        with host_load.watch_host() if benchmark.measures_time else nullcontext():
+        with ExitStack() as contexts:
+            if benchmark.measures_time:
+                contexts.enter_context(host_load.watch_host())
+            if benchmark.uses_cluster:
+                contexts.enter_context(keep_operator_logs(ROOT / "reports" / name))
             module.main()
     except host_load.BusyHostError as error:
         sys.exit(str(error))
