@@ -147,7 +147,7 @@ REFUSED: dict[str, tuple[Json, str]] = {
     ),
     "rdma required without a mode": (
         job(network={"rdma": {"require": True}}),
-        "network.rdma.require and runAsRoot have no effect with mode Disabled",
+        "network.rdma.require and runAsRoot have no effect without a mode",
     ),
     "rdma without resource": (
         job(network={"rdma": {"mode": "SharedDevice"}}),

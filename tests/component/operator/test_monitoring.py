@@ -83,7 +83,7 @@ def test_objects_select_the_operator_and_apply_overrides() -> None:
         "prometheus"
     }
     rules = {rule["alert"]: rule for rule in objects["PrometheusRule"]["spec"]["groups"][0]["rules"]}
-    assert len(rules) == 6 and "DeepSeekJobNotUsingRdma" not in rules
+    assert len(rules) == 8 and "DeepSeekJobNotUsingRdma" not in rules
     assert rules["DeepSeekJobLowEttr"]["for"] == "1h"
     assert rules["DeepSeekJobLowEttr"]["labels"] == {"severity": "info", "team": "research"}
     assert rules["DeepSeekJobOperatorDown"]["labels"] == {"severity": "critical", "team": "ml", "namespace": "system"}
