@@ -8,7 +8,7 @@ import pytest
 from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command, localcluster
 from tests.support.cluster.jobs import RANK, TrainingJob, fake_training, restarts, script, wait_until
-from tests.support.cluster.training_nodes import IMAGE, build_python_image
+from tests.support.cluster.training_nodes import ANTI_AFFINITY, IMAGE, build_python_image
 from tests.support.recorded_traces import PodTransitions, assert_matches_trace
 
 pytestmark = pytest.mark.suite("pods")
@@ -118,6 +118,38 @@ def test_a_lost_node_costs_one_restart(
     wait_until("the lost node's pod has ended", lambda: uids[lost] not in _all_uids(kubectl, namespace))
     status = job.status()
     assert (status["state"], status["attempt"], job.uids()) == ("Running", 2, after)
+
+
+def test_pod_of_a_lost_node_returns_to_the_node_that_it_has_left(
+    second_node: str, apply: Apply, kubectl: Command, namespace: str, pod_transitions: PodTransitions
+) -> None:
+    """Under a quota, the lost pod is removed at once. Its node then looks ready and free, but starts nothing."""
+    kubectl("create", "quota", "pods", "--hard=pods=2", "-n", namespace)
+    localcluster("up", "--nodes", "3")
+    try:
+        localcluster("start", second_node)
+        build_python_image("node3")
+        kubectl("wait", "node", "--all", "--for=condition=Ready", "--timeout=120s")
+        kubectl("cordon", "node3")
+        template = {"spec": {"affinity": ANTI_AFFINITY, "terminationGracePeriodSeconds": 1}}
+        job = apply(script("moved", ENDLESS, image=IMAGE, podTemplate=template))
+
+        def wait_for_attempt(attempt: int) -> None:
+            job.wait(f"attempt {attempt}", lambda status: (status["attempt"], status["state"]) == (attempt, "Running"))
+
+        wait_for_attempt(1)
+        kubectl("uncordon", "node3")
+        slot = next(slot for slot, node in nodes_of(job).items() if node == second_node)
+        for attempt in (2, 3):
+            job.signal_ranks(slot)
+            wait_for_attempt(attempt)
+        assert nodes_of(job)[slot] == "node3"
+        localcluster("stop", "node3")
+        wait_for_attempt(4)
+        assert nodes_of(job)[slot] == second_node
+        assert len(pod_transitions) == 4, "the two first pods, the moved one and one replacement"
+    finally:
+        localcluster("up", "--nodes", "2")
 
 
 @pytest.mark.suite("soak")

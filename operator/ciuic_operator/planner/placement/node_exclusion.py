@@ -34,6 +34,13 @@ EXCLUDED_IMMEDIATELY = {
     Reason.PREFLIGHT_FAILED: (ExclusionReason.PREFLIGHT_FAILED, "preflight checks failed"),
 }
 """A restart on the same node cannot fix these faults, so their first occurrence excludes the node."""
+REUSABLE_EXCLUSIONS: tuple[Set[ExclusionReason], ...] = (
+    set(),
+    {ExclusionReason.POD_LOST},
+    {ExclusionReason.POD_LOST, ExclusionReason.REPEATED_FAILURES, ExclusionReason.STRAGGLER},
+)
+"""The first of these sets that frees a node is relaxed for the pod of a lost node. Such a node can still train, whereas
+a pod on the lost one would wait until Kubernetes notices the loss."""
 EXCLUSION_SECONDS = 24 * 3600
 """A node stays excluded for this long after a failure."""
 UNSCHEDULABLE_SECONDS = 10.0
@@ -118,18 +125,14 @@ def _find_exclusion(status: JobStatus, node: str) -> ExcludedNode | None:
 def _exclude_lost_node(world: World, status: JobStatus, node: str, alternatives: Set[str]) -> NodeDecision:
     """Exclude the node of a lost pod. Kubernetes still considers it ready and would schedule the replacement there."""
     message = f"its pod was lost in attempt {status.attempt}"
-    note = "The replacement pod will run on another node."
-    required = True
-    if not alternatives - _get_forbidden_nodes(world, status):
-        relaxed = _relax_lost_nodes(status)
+    for reasons in REUSABLE_EXCLUSIONS:
+        relaxed = _relax_by_reason(status, reasons)
         if alternatives - _get_forbidden_nodes(world, relaxed):
-            status = relaxed  # A node that was lost earlier and has returned is the better choice.
-        else:
-            # No node is free, but one that runs other pods may still have capacity.
-            required = False
-            note = "The replacement pod will run on another node if one has capacity."
-    status = exclude_node(world, status, node, ExclusionReason.POD_LOST, message, required=required)
-    return NodeDecision(status, excluded=True, note=note)
+            status = exclude_node(world, relaxed, node, ExclusionReason.POD_LOST, message)
+            return NodeDecision(status, excluded=True, note="The replacement pod will run on another node.")
+    # No node is free, but one that runs other pods may still have capacity.
+    status = exclude_node(world, status, node, ExclusionReason.POD_LOST, message, required=False)
+    return NodeDecision(status, excluded=True, note="The replacement pod will run on another node if one has capacity.")
 
 
 def _find_alternative_nodes(world: World, node: str) -> set[str]:
@@ -170,10 +173,10 @@ def _exclusion_age_seconds(world: World, existing: ExcludedNode) -> float:
     return EXCLUSION_SECONDS - (parse_time(existing.until) - world.now).total_seconds()
 
 
-def _relax_lost_nodes(status: JobStatus) -> JobStatus:
-    """Allow nodes that were excluded for a lost pod to be used again as a last resort."""
+def _relax_by_reason(status: JobStatus, reasons: Set[ExclusionReason]) -> JobStatus:
+    """Allow nodes that were excluded for one of these reasons to be used again as a last resort."""
     exclusions = (
-        exclusion.model_copy(update={"required": exclusion.required and not exclusion.pod_lost})
+        exclusion.model_copy(update={"required": exclusion.required and exclusion.reason not in reasons})
         for exclusion in status.excluded_nodes
     )
     return update_status(status, excluded_nodes=tuple(exclusions))

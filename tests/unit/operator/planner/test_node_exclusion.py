@@ -161,7 +161,7 @@ def test_replacement_node_needs_the_same_devices_and_no_extra_taints(
     assert decide_exclusion(base, base.job.status, broken).excluded == excluded
 
 
-def test_lost_node_is_reused_before_a_node_with_repeated_failures() -> None:
+def test_pod_of_a_lost_node_takes_the_best_of_the_excluded_nodes() -> None:
     def observed(*free: str) -> tuple[World, JobStatus]:
         exclusions = tuple(
             ExcludedNode(node=name, message="", until="2099-01-01T00:00:00Z", reason=reason)
@@ -179,9 +179,9 @@ def test_lost_node_is_reused_before_a_node_with_repeated_failures() -> None:
     after = decide_exclusion(*observed("bad", "back"), lost).status
     assert {item.node: item.required for item in after.excluded_nodes} == {"bad": True, "back": False, "node1": True}
     after = decide_exclusion(*observed("bad"), lost).status
-    assert {item.node: item.required for item in after.excluded_nodes} == {"bad": True, "back": True, "node1": False}, (
-        "the lost node may return before the failing one is repaired"
-    )
+    assert {item.node: item.required for item in after.excluded_nodes} == {"bad": False, "back": False, "node1": True}
+    after = decide_exclusion(*observed(), lost).status
+    assert {item.node: item.required for item in after.excluded_nodes} == {"bad": True, "back": True, "node1": False}
 
 
 @pytest.mark.parametrize(("faults", "excluded"), [((), True), ((GpuFault(gpu=0, xid=79),), False)])
