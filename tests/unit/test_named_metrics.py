@@ -9,7 +9,7 @@ import numpy
 import pytest
 
 from ciuic import progress
-from ciuic.ipc.progress import ProgressReader, ProgressWriter, create
+from ciuic.ipc.progress import Phase, Progress, ProgressReader, ProgressWriter, create
 from ciuic.protocol.named_values import MAX_VALUES
 from ciuic_agent.ranks.log_watch import LogWatcher
 from ciuic_agent.ranks.reporting import MetricsTracker
@@ -135,3 +135,13 @@ def test_merged_samples_have_the_mean_of_each_name_and_a_bounded_size() -> None:
     assert downsample(samples, 24)[0].values == {"even": 1.0, "rare": 3.0}
     hostile = [Sample(time, values={f"name{time}": 1.0}) for time in range(600)]
     assert max(len(sample.values) for sample in downsample(hostile, 24)) == MAX_VALUES
+
+
+def test_time_between_two_trainings_is_no_step() -> None:
+    tracker = MetricsTracker(restored_step=0)
+    rates = []
+    for now, pid, step in ((0, 7, 1), (2, 7, 2), (100, 8, 3), (104, 8, 4)):
+        metrics = tracker.update(Progress(attempt=1, phase=Phase.STEP, pid=pid, step=step), {}, {}, now)
+        assert metrics is not None
+        rates.append(metrics.steps_per_second)
+    assert rates == [None, 0.5, None, 0.25]

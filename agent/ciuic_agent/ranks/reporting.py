@@ -168,6 +168,8 @@ class MetricsTracker:
     restored_step: int
     _samples: list[tuple[float, int]] = field(default_factory=list)
     """The (monotonic time, step) pairs at which recent steps were first observed."""
+    _pid: int = 0
+    """The process that has made those steps."""
     _captured: dict[str, tuple[Capture, int]] = field(default_factory=dict)
     """Each captured number, and the step at which it was first observed."""
 
@@ -205,6 +207,9 @@ class MetricsTracker:
         return replace(metrics, values=tuple(encoded)[:MAX_VALUES], **standard)
 
     def _read_progress(self, progress: Progress, now: float) -> Metrics:
+        if progress.pid != self._pid:  # The time between two trainings of a command is no step.
+            self._pid = progress.pid
+            self._samples = []
         if not self._samples or self._samples[-1][1] != progress.step:
             self._samples = [*self._samples[-RATE_WINDOW_STEPS:], (now, progress.step)]
         (first_at, first_step) = self._samples[0]
