@@ -89,10 +89,11 @@ def test_chat_gives_the_answers_of_transformers_with_reasoning_and_several_lines
     (project / "model/chat_template.jinja").write_text(published.replace(stop, "<|end|>"))
     first, second = ANSWERS.items()
     records = [make_messages(*first), make_messages(*second), make_messages(*first, *second)] * 4
+    records.append([])  # This invalid record causes a warning.
     (project / "data.jsonl").write_text("\n".join(json.dumps({"messages": messages}) for messages in records))
-    options = ("--name", "a", "--lr", "0.005", "--epochs", "25", "--set", "lora.rank=32")
+    options = ("--name=a", "--lr=0.005", "--epochs=25", "--set=lora.rank=32", "--set=data.onInvalid=Skip")
     output = call(project, "finetune", "model", ".", *options).stdout
-    assert output.count("conversations are split") == 1, output
+    assert output.count("warning:") == 1, output
     start = output.partition("step 1/")[0].splitlines()
     assert "Run a completed" in output and len([line for line in start if "warning" not in line]) <= 6, output
     assert "memory: about" in call(project, "logs", "a").stdout
@@ -128,7 +129,9 @@ def test_small_disk_fails_the_preview_and_the_run_before_the_first_step(project:
 @pytest.mark.suite("frameworks")
 def test_qlora_trains_in_fp16_on_a_t4(project: Path) -> None:
     variables = simulated_gpus.build_variables(project / "gpus", count=1, capability=75)
-    result = call(project, *ARGUMENTS, "--epochs=2", "--qlora", env=variables, timeout_seconds=600)
+    result = call(
+        project, *ARGUMENTS, "--epochs=2", "--qlora", "--set=data.heldOutEvery=20", env=variables, timeout_seconds=600
+    )
     assert result.returncode == 0 and "on 1 GPU" in result.stdout and "Using fp16" in result.stdout, result.stdout
     losses = [float(loss) for loss in re.findall(r"\| held-out loss (\S+)", result.stdout)]
     assert losses[-1] < losses[0] - 1
