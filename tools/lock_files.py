@@ -79,8 +79,6 @@ LOCK_FILES = (
     LockFile("operator", groups=("operator-image",)),
     TRAINER,
     replace(TRAINER, name="trainer-cuda12", groups=("trainer-image", "cuda12"), uses_tested_versions=False),
-    describe_third_party("dlrover-run"),
-    describe_third_party("ft-launcher"),
     replace(describe_third_party("lerobot", python_version="3.12"), options=("--overrides=tools/lock_overrides.txt",)),
     describe_third_party("lightning"),
     describe_third_party("litgpt"),

@@ -1,113 +1,100 @@
-"""Measure recoveries and saves under several launchers, and write docs/measurements/comparison.md.
+"""Measure the time of a whole run under DeepSeekJob and under torchrun in a JobSet, with and without faults.
 
-SCHEMES is a comma-separated list. The run adds jobs until each scheme has a complete sample at each offset, and
-publishes after each job, so it continues where an earlier run has stopped. Samples from another kind of host are
-dropped, and those of DeepSeekJob once its code has changed. MINUTES limits the whole run. All samples and logs also go
-to reports/comparison.
+The full form publishes after each of its eight runs, so it continues where it was stopped. Runs from another kind of
+host are dropped. ARGS=--again drops all of them. ARGS=--short checks only the tuned pair on a short schedule, and
+publishes nothing. The logs of all runs go to reports/comparison.
 """
 
-import os
+import argparse
 import shutil
-import subprocess
-import sys
-import time
-import traceback
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 
-from benchmarks.comparison import controllers, faults, report
-from benchmarks.comparison.results import Results, Sample
-from benchmarks.comparison.schemes import PATIENCE, SCHEMES
-from benchmarks.comparison.workloads import OFFSETS, SHARED
+from benchmarks.comparison import report, runner, workload
+from benchmarks.comparison.jobset import install_jobset
+from benchmarks.comparison.results import FULL, SHORT, Results, Run, Schedule
+from benchmarks.comparison.rows import PAIRS, TUNED, Pair, Row
 from benchmarks.fault_matrix.__main__ import install
-from tests.support import ROOT, host_load
-from tests.support.benchmark_report import describe_machine, get_code_hash, get_commit
+from tests.support import ROOT, environments, host_load
+from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.cluster.commands import localcluster
 from tests.support.cluster.training_nodes import build_python_image
 
 REPORTS = ROOT / "reports/comparison"
+TRAINING_NODES = ("node2", "node3", "node4")
 
 
-def list_schemes() -> list[str]:
-    return os.environ["SCHEMES"].split(",") if os.environ.get("SCHEMES") else list(SCHEMES)
+def list_missing_runs(results: Results, pairs: Sequence[Pair]) -> list[tuple[Row, bool]]:
+    """Return each row that is still to be run, and whether with faults."""
+    missing = []
+    for pair in pairs:
+        for has_faults in (False, True):
+            rows = (pair.peer, pair.ours)
+            missing += [(row, has_faults) for row in rows if not results.find_run(row.name, has_faults=has_faults)]
+    return missing
 
 
-def measure(name: str, offset_steps: int, deadline: float, installed: controllers.Installation) -> Sample:
-    """Run one job. A failure is recorded in the sample, so that the other schemes are still measured."""
-    sample = Sample(
-        scheme=name,
+def select_comparable_runs(results: Results, machine: str) -> Results:
+    """Keep the runs from the same hardware. A reboot into another kernel does not discard hours of work."""
+    hardware = machine.partition(", Linux")[0]
+    return Results(runs=[run for run in results.runs if run.machine.partition(", Linux")[0] == hardware])
+
+
+@contextmanager
+def prepare_cluster() -> Iterator[None]:
+    """Start both controllers on the first node, and then the nodes for training."""
+    with ExitStack() as cleanup:
+        with host_load.ignore_load():
+            environments.install("run-clm")
+            localcluster("up", "--nodes", "1")
+            install()
+            cleanup.enter_context(install_jobset())
+            cleanup.callback(shutil.rmtree, workload.SHARED, ignore_errors=True)
+            cleanup.callback(localcluster, "up", "--nodes", "1")
+            localcluster("up", "--nodes", str(1 + len(TRAINING_NODES)))
+            for node in TRAINING_NODES:
+                build_python_image(node)
+        yield
+
+
+def measure(row: Row, schedule: Schedule, *, has_faults: bool) -> Run:
+    name = f"{row.name}-{'with' if has_faults else 'without'}-faults"
+    print(f"{datetime.now():%H:%M:%S} {name}", flush=True)
+    commit = get_commit()
+    status = runner.run_job(row, schedule, REPORTS / f"{name}.log", has_faults=has_faults)
+    run = Run(
+        row=row.name,
+        has_faults=has_faults,
         date=f"{datetime.now(UTC):%Y-%m-%d}",
-        commit=get_commit(),
-        code_hash=get_code_hash(),
+        commit=commit,
         machine=describe_machine(),
-        offset_steps=offset_steps,
+        status=status,
+        steps=workload.read_steps(),
     )
-    try:
-        for controller in SCHEMES[name].controllers:
-            installed.require(controller)
-        faults.measure_scheme(SCHEMES[name], sample, deadline, REPORTS / f"{name}.log")
-    except Exception as error:  # noqa: BLE001 - the run is unattended
-        traceback.print_exc()
-        if isinstance(error, subprocess.CalledProcessError):
-            print(error.stderr, file=sys.stderr)
-        sample.error = str(error) if isinstance(error, TimeoutError) else f"the benchmark raised {type(error).__name__}"
-    with (REPORTS / "samples.jsonl").open("a") as file:
-        print(sample.model_dump_json(), file=file)
-    return sample
-
-
-def select_current_samples(samples: list[Sample], machine: str, code_hash: str) -> list[Sample]:
-    """Return the samples that can be compared with new ones."""
-    current = []
-    for sample in samples:
-        has_old_code = sample.scheme in report.OUR_SCHEMES and sample.code_hash != code_hash
-        if sample.machine == machine and not has_old_code:
-            current.append(sample)
-    return current
-
-
-def add_sample(samples: list[Sample], new: Sample) -> list[Sample]:
-    """Replace an incomplete sample, so that no offset counts twice."""
-    return [*(old for old in samples if (old.scheme, old.offset_steps) != (new.scheme, new.offset_steps)), new]
-
-
-def is_measured(samples: list[Sample], scheme: str, offset_steps: int) -> bool:
-    return any((old.scheme, old.offset_steps, old.error) == (scheme, offset_steps, None) for old in samples)
-
-
-def plan_jobs(names: list[str]) -> list[tuple[str, int]]:
-    """Return the schemes in turns, with their offsets. A second pass repeats jobs that were disturbed or incomplete."""
-    return 2 * [(name, offset_steps) for offset_steps in OFFSETS for name in names]
+    (REPORTS / f"{name}.json").write_text(run.model_dump_json())
+    return run
 
 
 def main() -> None:
-    names = list_schemes()
-    if unknown := set(names) - set(SCHEMES):
-        sys.exit(f"SCHEMES contains {', '.join(sorted(unknown))}. Choose from {', '.join(SCHEMES)}.")
-    deadline = time.monotonic() + 60 * float(os.environ.get("MINUTES", "inf"))
+    parser = argparse.ArgumentParser(prog="make bench NAME=comparison ARGS=", description=__doc__)
+    parser.add_argument("--short", action="store_true", help="check the tuned pair, and publish nothing")
+    parser.add_argument("--again", action="store_true", help="discard the recorded runs")
+    arguments = parser.parse_args()
+    schedule, pairs = (SHORT, (TUNED,)) if arguments.short else (FULL, PAIRS)
+    results = Results()
+    if not arguments.short and not arguments.again:
+        results = select_comparable_runs(report.read_results(), describe_machine())
     REPORTS.mkdir(parents=True, exist_ok=True)
-    is_published = PATIENCE == 1
-    recorded = report.read_results().samples if is_published else []
-    samples = select_current_samples(recorded, describe_machine(), get_code_hash())
-    with ExitStack() as cleanup:
-        cleanup.callback(shutil.rmtree, SHARED, ignore_errors=True)
-        cleanup.callback(localcluster, "up", "--nodes", "1")
-        localcluster("up", "--nodes", "2")
-        faults.start_second_node()
-        build_python_image(faults.SECOND_NODE.name)
-        install()
-        installed = cleanup.enter_context(controllers.Installation())
-        for name, offset_steps in plan_jobs(names):
-            if time.monotonic() > deadline or is_measured(samples, name, offset_steps):
-                continue
-            print(f"{datetime.now():%H:%M:%S} {name}, {offset_steps} steps after a save", flush=True)
+    with prepare_cluster():
+        for row, has_faults in list_missing_runs(results, pairs):
             host_load.take_disturbance()
-            sample = measure(name, offset_steps, deadline, installed)
+            run = measure(row, schedule, has_faults=has_faults)
             if load := host_load.take_disturbance():
-                print(f"This job is not recorded, because {load}.", flush=True)
-            elif time.monotonic() < deadline or sample.error is None:
-                samples = add_sample(samples, sample)
-                if is_published:
-                    report.write(samples)
-    host_load.take_disturbance()  # Each job has been judged by itself.
-    print(report.render_measurements(Results(rates=report.read_rates(), samples=samples)))
+                print(f"This run is not recorded, because {load}. Repeat the command to measure it again.", flush=True)
+                continue
+            results.runs.append(run)
+            if not arguments.short:
+                report.write(results)
+    host_load.take_disturbance()  # Each run has been judged by itself.
+    print(report.render_measurements(results, schedule))

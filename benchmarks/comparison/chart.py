@@ -1,40 +1,43 @@
-"""Draws the modeled ETTR as horizontal bars."""
+"""Draws the steps of the runs with faults over time."""
 
 import io
-from collections.abc import Mapping
 
 import matplotlib.style
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-COLORS = ("#2456d6", "#86a5f4", "#c3c8d2", "#6b7485")
+from benchmarks.comparison.results import Results, Run, Schedule
+from benchmarks.comparison.rows import PAIRS
 
-Panel = Mapping[str, Mapping[str, float]]
-"""The ETTR in percent, by failure rate and then by scheme."""
+OUR_COLOR = "#2456d6"
+PEER_COLOR = "#d9822b"
+GUIDE_COLOR = "#6b7485"
 
 
-def render_chart(panels: Mapping[str, Panel]) -> str:
-    """Return an SVG image with one panel for each job. The same input always gives the same text."""
+def render_chart(results: Results, schedule: Schedule) -> str:
+    """Return an SVG image with one panel for each pair. The same input always gives the same text."""
     with matplotlib.style.context(["default", {"svg.hashsalt": "deepseekjob", "svg.fonttype": "none"}]):
-        figure = Figure(figsize=(10, 4), layout="constrained")
-        grid = figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)
-        for axes, (title, panel) in zip(grid[0], panels.items(), strict=True):
-            schemes = list(next(iter(panel.values())))
-            height = 0.84 / len(schemes)
-            for number, (scheme, color) in enumerate(zip(schemes, COLORS, strict=True)):
-                values = [group[scheme] for group in panel.values()]
-                places = [place + (number + 0.5) * height - 0.42 for place in range(len(panel))]
-                # ETTR is close to 100 %, so the bars show what is missing. They need no cut axis.
-                bars = axes.barh(places, [100 - value for value in values], height, color=color, label=scheme)
-                axes.bar_label(bars, [f"ETTR {value:.1f} %" for value in values], padding=3, fontsize=9)
-            axes.set_yticks(range(len(panel)), list(panel))
-            axes.set(title=title, xticks=[], ylim=(len(panel) - 0.5, -0.5))
-            axes.margins(x=0.45)
-            axes.tick_params(left=False)
-            axes.spines[["top", "right", "bottom"]].set_visible(False)
-        figure.suptitle(
-            "Modeled, not measured. Bars show the time lost to saves and failures, so shorter is better.", fontsize=10
-        )
-        figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(COLORS), frameon=False)
+        figure = Figure(figsize=(10, 3.4), layout="constrained")
+        panels = figure.subplots(1, len(PAIRS), sharex=True, sharey=True, squeeze=False)[0]
+        for axes, pair in zip(panels, PAIRS, strict=True):
+            for row, label, color in ((pair.ours, "DeepSeekJob", OUR_COLOR), (pair.peer, "torchrun", PEER_COLOR)):
+                if run := results.find_run(row.name, has_faults=True):
+                    _draw_run(axes, run, label, color)
+            for fault, step in schedule.fault_steps.items():
+                axes.axhline(step, color=GUIDE_COLOR, linewidth=0.5, linestyle=":", zorder=0)
+                axes.text(0.01, step, fault, color=GUIDE_COLOR, va="bottom", transform=axes.get_yaxis_transform())
+            axes.set(title=pair.name, xlabel="Minutes since the first step", ylim=(0, 1.03 * schedule.steps))
+            axes.spines[["top", "right"]].set_visible(False)
+            if axes.get_legend_handles_labels()[0]:
+                axes.legend(loc="lower right", frameon=False)
+        panels[0].set(ylabel="Step", xlim=(0, None))
         file = io.StringIO()
         figure.savefig(file, format="svg", metadata={"Date": None, "Creator": None})
     return file.getvalue()
+
+
+def _draw_run(axes: Axes, run: Run, label: str, color: str) -> None:
+    minutes = [step.seconds / 60 for step in run.steps]
+    numbers = [step.number for step in run.steps]
+    # A stall is then a level line, and a return to a checkpoint is a drop.
+    axes.plot(minutes, numbers, drawstyle="steps-post", color=color, label=f"{label}: {minutes[-1]:.1f} min")

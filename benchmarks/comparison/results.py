@@ -1,6 +1,7 @@
-"""The raw samples of the comparison, as docs/measurements/comparison.json stores them."""
+"""The schedule and the raw results of the comparison, as docs/measurements/comparison.json stores them."""
 
 import enum
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
@@ -12,76 +13,49 @@ class Fault(enum.StrEnum):
     DRAIN = "drain"
 
 
-class Recovery(BaseModel):
-    fault: Fault
-    offset_steps: int
-    """The steps that the job had completed since the script's own save, when its processes ended."""
-    restart_seconds: float | None = None
-    """The time from the fault, or from a later last step, until the next completed step. None if there was none."""
-    repeated_seconds: float | None = None
-    """The time from then until training was back at the step that it had reached. None if it did not get there."""
-    repeated_steps: int = 0
-    resumed_step: int | None = None
-    status: dict[str, object] | None = None
-    """The entry in the failure history of a DeepSeekJob."""
+class Schedule(NamedTuple):
+    """The steps of a run. They are the same in every row."""
 
-    @property
-    def lost_seconds(self) -> float | None:
-        """The time from the fault until training was back at its step. None if it did not get there."""
-        if self.restart_seconds is None or self.repeated_seconds is None:
-            return None
-        return self.restart_seconds + self.repeated_seconds
+    steps: int
+    rare_save_steps: int
+    frequent_save_steps: int
+    fault_steps: dict[Fault, int]
+    """Each fault follows the first completion of its step. They are in ascending order."""
 
 
-class Sample(BaseModel):
-    """One job of one scheme, with all its faults."""
+FULL = Schedule(750, 500, 125, {Fault.CRASH: 312, Fault.DRAIN: 437, Fault.HANG: 562, Fault.LOST_NODE: 687})
+"""The rare interval is the Trainer's default. The faults come in the middles of its quarters, which are also the
+middles of the frequent intervals. The drain separates the crash from the hang, so that they hit different nodes, as
+independent faults would. The lost node is last, because it takes the only free node."""
+SHORT = Schedule(150, 100, 25, {Fault.CRASH: 62, Fault.DRAIN: 87, Fault.HANG: 112, Fault.LOST_NODE: 137})
 
-    scheme: str
+
+class Step(NamedTuple):
+    number: int
+    seconds: float
+    """The time of its completion, counted from that of the run's first step."""
+
+
+class Run(BaseModel):
+    """One job that has trained to the last step."""
+
+    row: str
+    has_faults: bool
     date: str
     commit: str
-    code_hash: str
-    """Identifies the product's code. Samples of DeepSeekJob are only combined if it is equal."""
     machine: str
-    """Samples are only combined if it is equal."""
-    offset_steps: int
-    """The faults were injected this many steps after a save of the script."""
-    step_seconds: float | None = None
-    """The mean time of a step before the first fault, with any automatic saves."""
-    checkpoint_bytes: int | None = None
-    save_seconds: float | None = None
-    """The pause of the script's own save."""
-    automatic_save_seconds: float | None = None
-    """The pause of an automatic save, as the status reports it."""
-    recoveries: list[Recovery] = []
-    error: str | None = None
-    """The reason why the remaining faults were not measured."""
+    status: dict[str, Any] = {}
+    """What a DeepSeekJob has said about its saves, its failures and its ETTR."""
+    steps: list[Step]
+    """All completed steps in the order of time, including the repeated ones."""
 
-
-class SaveRate(BaseModel):
-    """The speed at which one process saves, in GB/s."""
-
-    ordinary: float
-    pooled: float
-
-
-class Planning(BaseModel):
-    """The CPU time of a sharded save of the 70B job without its bytes, by the kind of plan."""
-
-    common_seconds: float
-    reused_seconds: float
-    rank_local_seconds: float
-
-
-class Rates(BaseModel):
-    """The results of other benchmarks that the model uses."""
-
-    saves: dict[str, SaveRate]
-    """The rates by file format."""
-    peer: float
-    """The speed of a copy between two pods, in GB/s."""
-    planning: Planning
+    def get_arrival_seconds(self, number: int) -> float:
+        """Return the time at which a step was first completed."""
+        return next(step.seconds for step in self.steps if step.number >= number)
 
 
 class Results(BaseModel):
-    rates: Rates
-    samples: list[Sample] = []
+    runs: list[Run] = []
+
+    def find_run(self, row: str, *, has_faults: bool) -> Run | None:
+        return next((run for run in self.runs if (run.row, run.has_faults) == (row, has_faults)), None)

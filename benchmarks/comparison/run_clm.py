@@ -1,9 +1,8 @@
 """Train a causal language model with the Hugging Face Trainer, in the style of the `run_clm.py` example.
 
-Every compared launcher runs this file unchanged. It resumes from the last checkpoint in its output directory.
+Every row of the comparison runs this file unchanged. It resumes from the last checkpoint in its output directory.
 """
 
-import json
 import signal
 import time
 from dataclasses import dataclass
@@ -28,34 +27,26 @@ from transformers.trainer_utils import get_last_checkpoint
 class Inputs:
     model_name_or_path: str
     train_file: str
-    metrics_dir: str
+    step_log: str
+    wait_seconds: float
     frozen_module: str
     block_size: int = 128
 
 
-class MetricsLog(TrainerCallback):  # type: ignore[misc]
-    """Appends the time of each step and each save to one file per rank."""
+@dataclass
+class TimedSteps(TrainerCallback):  # type: ignore[misc]
+    """Makes each step wait, as it would for a GPU. Rank 0 appends the step's number and time to a file."""
 
-    def __init__(self, path: str) -> None:
-        self.path = path
+    wait_seconds: float
+    path: Path
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self.write("step", state.global_step)
-
-    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self.write("save", state.global_step)
-
-    def write(self, event: str, step: int) -> None:
-        with Path(self.path).open("a") as file:
-            file.write(json.dumps({"event": event, "step": step, "at": time.time()}) + "\n")
-
-
-class FirstSave(TrainerCallback):  # type: ignore[misc]
-    """Saves after the first step, which shows that saving works."""
+    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        time.sleep(self.wait_seconds)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if state.global_step == 1:
-            control.should_save = True
+        if state.is_world_process_zero:
+            with self.path.open("a") as file:
+                file.write(f"{state.global_step} {time.time()}\n")
 
 
 def train() -> None:
@@ -84,13 +75,9 @@ def train() -> None:
         train_dataset=dataset,
         processing_class=tokenizer,
         data_collator=default_data_collator,
-        callbacks=[
-            MetricsLog(f"{inputs.metrics_dir}/rank-{arguments.process_index}.jsonl"),
-            FirstSave(),
-        ],
+        callbacks=[TimedSteps(inputs.wait_seconds, Path(inputs.step_log))],
     )
     trainer.train(resume_from_checkpoint=last_checkpoint)
-    trainer.save_model()
 
 
 if __name__ == "__main__":
