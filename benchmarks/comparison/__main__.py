@@ -97,4 +97,4 @@ def main() -> None:
             if not arguments.short:
                 report.write(results)
     host_load.take_disturbance()  # Each run has been judged by itself.
-    print(report.render_measurements(results, schedule))
+    print(report.render_costs(results, schedule), report.render_targets(results, schedule), sep="\n\n")

@@ -30,6 +30,8 @@ CHINESE_HEADER = (
     "有效训练时间占比，每小时一次故障",
     "每天一次故障",
 )
+CHART_DESCRIPTION = "Steps over time. Each fault is a level line, and repeated steps are a drop."
+CHINESE_CHART_DESCRIPTION = "训练步数随时间的变化。水平线段是故障，下降是重复训练的步。"
 CHINESE_TITLES = {
     "deepseekjob": "DeepSeekJob，两个标签",
     "torchrun": "JobSet 中的 torchrun",
@@ -91,14 +93,28 @@ def render_targets(results: Results, schedule: Schedule) -> str:
     return render_table(header, lines)
 
 
+def render_summary(results: Results, *, is_chinese: bool = False) -> str:
+    """Return the table and the chart for a README, which shows either all rows or none."""
+    if list_unmeasured_rows(results, FULL):
+        return "对比尚未测量完成。" if is_chinese else "The comparison is not completely measured yet."
+    description = CHINESE_CHART_DESCRIPTION if is_chinese else CHART_DESCRIPTION
+    return f"{render_costs(results, FULL, is_chinese=is_chinese)}\n\n![{description}](docs/images/comparison.svg)"
+
+
+def list_unmeasured_rows(results: Results, schedule: Schedule) -> list[str]:
+    titles = []
+    for pair in PAIRS:
+        titles += [row.title for row in (pair.ours, pair.peer) if not compute_costs(results, pair, row, schedule)]
+    return titles
+
+
 def render_measurements(results: Results, schedule: Schedule) -> str:
     origins = dict.fromkeys(f"{run.date} at commit {run.commit}, on {run.machine}" for run in results.runs)
-    missing = []
-    for pair in PAIRS:
-        missing += [row.title for row in (pair.ours, pair.peer) if not compute_costs(results, pair, row, schedule)]
+    missing = list_unmeasured_rows(results, schedule)
     parts = []
     if len(missing) < 2 * len(PAIRS):
         parts += [render_costs(results, schedule), render_targets(results, schedule)]
+        parts.append(f"![{CHART_DESCRIPTION}](../images/comparison.svg)")
         parts.append(f"Measured on {'; '.join(origins)}. [comparison.json](comparison.json) has every step.")
     if missing:
         parts.append(f"Not measured: {'; '.join(missing)}.")
@@ -140,8 +156,8 @@ def render_pages(results: Results) -> dict[str, str]:
     page = "docs/measurements/comparison.md"
     return {
         page: fill_blocks(page, comparison=render_measurements(results, FULL), estimate=render_estimate(read_rates())),
-        "README.md": fill_blocks("README.md", comparison=render_costs(results, FULL)),
-        "README.zh-CN.md": fill_blocks("README.zh-CN.md", comparison=render_costs(results, FULL, is_chinese=True)),
+        "README.md": fill_blocks("README.md", comparison=render_summary(results)),
+        "README.zh-CN.md": fill_blocks("README.zh-CN.md", comparison=render_summary(results, is_chinese=True)),
         "docs/images/comparison.svg": render_chart(results, FULL),
     }
 
