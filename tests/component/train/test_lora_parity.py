@@ -25,7 +25,9 @@ def list_records_in_order(training: Training, dataset: Path) -> list[dict[str, A
     tokenizer: Any = AutoTokenizer.from_pretrained(training.model.pretrained)
     records = [json.loads(line) for line in CHAT_FILE.read_text().splitlines()]
     texts = tokenizer.batch_decode([sample["input_ids"] for sample in read_samples(training, dataset)])
-    return [record for text in texts for record in records if f"user\n{record['messages'][0]['content']}<" in text]
+    by_text = {tokenizer.apply_chat_template(record["messages"], tokenize=False).strip(): record for record in records}
+    # A sample is padded, and a longer conversation may begin with a shorter one.
+    return [by_text[max(filter(text.startswith, by_text), key=len)] for text in texts]
 
 
 def test_losses_equal_those_of_sft_trainer(context: ForkServerContext, tmp_path: Path) -> None:
