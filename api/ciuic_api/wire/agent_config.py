@@ -51,7 +51,7 @@ class ShmLimit(enum.StrEnum):
 
     @property
     def remedy(self) -> str:
-        """What to do if /dev/shm is too small."""
+        """The remedy for a /dev/shm that is too small."""
         return {
             ShmLimit.FIELD: "raise or remove memory.shm",
             ShmLimit.VOLUME: "enlarge the volume that spec.podTemplate has for /dev/shm, or remove it",

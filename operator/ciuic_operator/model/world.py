@@ -357,7 +357,7 @@ class LocalCommand:
     trained_attempt: int | None = None
     """The latest attempt that counts as training. See `local_restarts.has_attempt_trained`."""
     shell_effect: ShellEffect = ShellEffect.PASSES_ON
-    """What the command's shell scripts do if the first training of the latest such attempt fails."""
+    """The reaction of the command's shell scripts to a failure of the first training in the latest such attempt."""
     has_saved_after_resume: bool = False
     """Whether the current attempt has got further than an earlier one, according to its unwatched saves."""
     exit_code: int | None = None

@@ -93,7 +93,7 @@ class JobData:
         self.unused_columns: list[str] = []
         """A description of the unused columns, for each source of records whose columns are not declared."""
         self.pitfalls: list[str] = []
-        """What the user may not expect of the data. Only the first rank of a pod has all of them."""
+        """The warnings about surprising effects of the data. Only the first rank of a pod has all of them."""
         sources = training.data.all_sources()
         with progress.phase(Phase.DATA):
             opened = [None if source.is_on_hub() else open_dataset(source.path, env) for source in sources]
