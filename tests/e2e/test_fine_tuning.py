@@ -135,7 +135,8 @@ def test_finetune_uploads_its_data_and_an_adapter_and_continues_when_repeated(
         variables = [{"name": "HF_ENDPOINT", "value": mirror.url}]
         for resource in (jobs.SECRET, job_class(namespace, checkpoint=jobs.STORE, env=variables)):
             kubectl("apply", "-n", namespace, "-f", "-", stdin=resource)
-        options = (str(tmp_path / "data.jsonl"), "-n", namespace, "--qlora", "--lr=0.005", "--sequence-length=128")
+        options = [str(tmp_path / "data.jsonl"), "-n", namespace, "--qlora", "--lr=0.005", "--sequence-length=128"]
+        options.append("--set=data.heldOutEvery=20")
         name = deepseek("finetune", MODEL_ID, *options, "--epochs=10", "--detach").stdout.strip()
         job = TrainingJob(kubectl, namespace, name, {})
         job.reach(5)
