@@ -1,6 +1,6 @@
 """Test that pods move off nodes that are excluded, faulty, draining or lost."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -8,7 +8,7 @@ import pytest
 from tests.e2e.conftest import Apply
 from tests.support.cluster.commands import Command, localcluster
 from tests.support.cluster.jobs import RANK, TrainingJob, fake_training, restarts, script, wait_until
-from tests.support.cluster.training_nodes import ANTI_AFFINITY, IMAGE, build_python_image
+from tests.support.cluster.training_nodes import ANTI_AFFINITY, IMAGE, build_python_image, trainer_files
 from tests.support.recorded_traces import PodTransitions, assert_matches_trace
 
 pytestmark = pytest.mark.suite("pods")
@@ -30,6 +30,7 @@ SWAPPED_SLOTS = {"0-0": "1-1", "1-1": "0-0", "0-2": "1-2"}
 ENDLESS = "import time\nwhile True: time.sleep(1)"
 IDLING = f"{RANK.name} train-per-attempt 13 13"
 """This program idles between checkpoints: after step 13, then after 26 in attempt 2."""
+BuildJob = Callable[..., dict[str, Any]]
 
 
 @pytest.fixture(scope="module")
@@ -40,6 +41,19 @@ def second_node() -> Iterator[str]:
         yield "node2"
     finally:
         localcluster("up", "--nodes", "1")  # Later tests need images that only the first node has.
+
+
+@pytest.fixture(scope="module")
+def idling_job(second_node: str) -> Iterator[BuildJob]:
+    """Provide a function that builds a job of the fake trainer. Only the first node has the trainer image."""
+    with trainer_files() as add_files:
+
+        def build(name: str, run: str, **changes: Any) -> dict[str, Any]:
+            job = fake_training(name, run, IDLING, image=IMAGE, **changes)
+            add_files(job["spec"]["podTemplate"]["spec"])
+            return job
+
+        yield build
 
 
 def nodes_of(job: TrainingJob) -> dict[int, str]:
@@ -91,10 +105,16 @@ def test_node_is_excluded_after_two_failures(second_node: str, apply: Apply, kub
 
 
 def test_a_lost_node_costs_one_restart(
-    second_node: str, apply: Apply, kubectl: Command, namespace: str, run_name: str, pod_transitions: PodTransitions
+    second_node: str,
+    apply: Apply,
+    kubectl: Command,
+    namespace: str,
+    run_name: str,
+    pod_transitions: PodTransitions,
+    idling_job: BuildJob,
 ) -> None:
     spread = {"spec": {"affinity": SPREAD}}
-    job = apply(fake_training("spread", run_name, IDLING, image=IMAGE, podTemplate=spread))
+    job = apply(idling_job("spread", run_name, podTemplate=spread))
     job.wait_committed(10)
     before = nodes_of(job)
     uids = job.uids()
@@ -176,9 +196,9 @@ def test_a_job_of_one_pod_leaves_a_lost_node(second_node: str, apply: Apply) -> 
 
 
 def test_terminating_node_is_drained_with_a_final_checkpoint(
-    second_node: str, apply: Apply, kubectl: Command, run_name: str
+    second_node: str, apply: Apply, kubectl: Command, run_name: str, idling_job: BuildJob
 ) -> None:
-    job = apply(fake_training("notice", run_name, IDLING, nodes=1, image=IMAGE))
+    job = apply(idling_job("notice", run_name, nodes=1))
     job.wait_committed(10)
     job.wait_step(13)
     (leaves,) = nodes_of(job).values()

@@ -1,10 +1,10 @@
 """A three-node cluster for training, with two nodes in use and one free for a replacement pod.
 
-To save disk space, pods mount PyTorch from the first node's trainer image.
+To save disk space, pods mount PyTorch and the trainer from the first node's trainer image.
 """
 
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -15,7 +15,7 @@ from tools.localcluster.layout import Layout
 
 FIRST_NODE, *OTHER_NODES = "node1", "node2", "node3"
 IMAGE = "localhost/debian-python:test"
-TRAINER_PATHS = ("/opt/ciuic/venv", "/opt/ciuic/data")
+TRAINER_PATHS = ("/opt/ciuic/venv", "/opt/ciuic/lib", "/opt/ciuic/data")
 """These paths of the trainer image are mounted into the plain Python image."""
 ANTI_AFFINITY = {
     "podAntiAffinity": {
@@ -35,31 +35,38 @@ def build_python_image(node: str) -> None:
 
 
 @contextmanager
-def training_nodes() -> Iterator[dict[str, Any]]:
-    """Start the extra nodes and yield the spec fields that a job needs to train on them."""
+def trainer_files() -> Iterator[Callable[[dict[str, Any]], None]]:
+    """Yield a function that gives a pod spec with the plain Python image the files of the trainer image."""
     layout = Layout.from_environment()
     files = layout.run / "trainer-files"
     files.mkdir(exist_ok=True)
-    localcluster("up", "--nodes", str(1 + len(OTHER_NODES)))
-    for node in OTHER_NODES:
-        build_python_image(node)
+
+    def add_files(pod: dict[str, Any]) -> None:
+        container = pod["containers"][0]
+        for number, path in enumerate(TRAINER_PATHS):
+            name = f"files-{number}"
+            pod.setdefault("volumes", []).append({"name": name, "hostPath": {"path": f"{files}{path}"}})
+            container.setdefault("volumeMounts", []).append({"name": name, "mountPath": path, "readOnly": True})
+        container.setdefault("env", []).append({"name": "PATH", "value": "/opt/ciuic/venv/bin:/usr/sbin:/usr/bin"})
+
     images.ctr(layout, "images", "mount", builds.qualify_name("ciuic/deepseek-train:dev"), str(files))
     try:
-        volumes = [
-            {"name": f"files-{number}", "hostPath": {"path": f"{files}{path}"}}
-            for number, path in enumerate(TRAINER_PATHS)
-        ]
-        mounts = [
-            {"name": f"files-{number}", "mountPath": path, "readOnly": True}
-            for number, path in enumerate(TRAINER_PATHS)
-        ]
-        env = [{"name": "PATH", "value": "/opt/ciuic/venv/bin:/usr/sbin:/usr/bin"}]
-        container = {"name": "trainer", "volumeMounts": mounts, "env": env}
-        yield {
-            "image": IMAGE,
-            "podTemplate": {"spec": {"affinity": ANTI_AFFINITY, "volumes": volumes, "containers": [container]}},
-        }
+        yield add_files
     finally:
-        localcluster("up", "--nodes", "1")
         subprocess.run(["umount", str(files)], check=True)
         images.ctr(layout, "images", "unmount", "--rm", str(files))
+
+
+@contextmanager
+def training_nodes() -> Iterator[dict[str, Any]]:
+    """Start the extra nodes and yield the spec fields that a job needs to train on them."""
+    with trainer_files() as add_files:
+        try:
+            localcluster("up", "--nodes", str(1 + len(OTHER_NODES)))
+            for node in OTHER_NODES:
+                build_python_image(node)
+            pod = {"affinity": ANTI_AFFINITY, "containers": [{"name": "trainer"}]}
+            add_files(pod)
+            yield {"image": IMAGE, "podTemplate": {"spec": pod}}
+        finally:
+            localcluster("up", "--nodes", "1")
