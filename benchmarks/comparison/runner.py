@@ -42,7 +42,6 @@ class Job:
     def __init__(self, cleanup: ExitStack) -> None:
         self._cleanup = cleanup
         self._namespace = f"comparison-{uuid.uuid4().hex[:8]}"
-        self._automatic_save_steps: set[int] = set()
 
     def start(self, row: Row, schedule: Schedule) -> None:
         kubectl("create", "namespace", self._namespace)
@@ -68,9 +67,6 @@ class Job:
         status = self._read_status()
         if status.get("state") == "Failed":
             raise RuntimeError(f"The job has failed: {status.get('message')}")
-        newest = status.get("checkpoints", {}).get("last", {})
-        if newest.get("tier") == "Automatic":
-            self._automatic_save_steps.add(newest["step"])
 
     def inject(self, fault: Fault) -> None:
         pod = self._find_second_pod()
@@ -133,7 +129,6 @@ class Job:
         return {
             "ettr": status["progress"].get("ettr"),
             "automaticSaves": status["checkpoints"].get("saves", {}).get("automatic"),
-            "automaticSaveSteps": sorted(self._automatic_save_steps),
             "failures": [
                 {key: entry.get(key) for key in ("reason", "step", "lostSteps", "tier", "stages")}
                 for entry in status.get("failureHistory", ())
