@@ -332,8 +332,18 @@ def test_no_automatic_save_comes_shortly_before_an_own_one(own_seconds: int, due
     """The interval is 2,800 s. A save that waits for the script's next one is made after all if that does not come."""
     schedule = Schedule(0, 0, 0.02, 28, is_measured=True)
     schedule.failure_interval_seconds = 140_000
+    schedule.record_own_save(100)
+    schedule.record_own_save(now := 100 + own_seconds)
+    assert next(seconds for seconds in range(10_000) if schedule.is_due(now + seconds)) == due_seconds
+
+
+@pytest.mark.parametrize("own_seconds", range(400, 6000, 800))
+def test_the_first_own_save_after_a_restart_delays_no_automatic_save(own_seconds: int) -> None:
+    """A restart can continue anywhere between two saves of the script."""
+    schedule = Schedule(0, 0, 0.02, 28, is_measured=True)
+    schedule.failure_interval_seconds = 140_000
     schedule.record_own_save(own_seconds)
-    assert next(seconds for seconds in range(10_000) if schedule.is_due(own_seconds + seconds)) == due_seconds
+    assert next(seconds for seconds in range(10_000) if schedule.is_due(own_seconds + seconds)) == 2800
 
 
 def test_a_drain_does_not_repeat_a_save_of_the_script(

@@ -48,7 +48,7 @@ class Schedule:
         self._save_count = 0
         self.saved_at = self.began_at = now
         """The monotonic time at which the last save of any kind ended."""
-        self._own_saved_at = now
+        self._own_saved_at: float | None = None
         self._next_own_save_at = math.inf
         self._overhead_fraction = overhead_fraction
         self._mark = step, now
@@ -80,8 +80,12 @@ class Schedule:
         self.cost_seconds = seconds
 
     def record_own_save(self, now: float) -> None:
-        """Start the interval again, and expect the script's next save after the same time as this one."""
-        self._next_own_save_at = now + (now - self._own_saved_at)
+        """Start the interval again, and expect the script's next save after the time between its last two.
+
+        The time from the start to the first save is no evidence, because a restart can continue between two of them.
+        """
+        if self._own_saved_at is not None:
+            self._next_own_save_at = now + (now - self._own_saved_at)
         self.saved_at = self._own_saved_at = now
 
     def measure(self, step: int, now: float) -> None:
