@@ -58,6 +58,19 @@ def compute_costs(results: Results, pair: Pair, row: Row, schedule: Schedule) ->
     )
 
 
+def count_repeated_steps(run: Run, schedule: Schedule) -> dict[Fault, int]:
+    """Return the number of completed steps that each fault has discarded."""
+    counts = dict.fromkeys(schedule.fault_steps, 0)
+    furthest = 0
+    for before, step in pairwise(run.steps):
+        furthest = max(furthest, before.number)
+        if step.number <= before.number:
+            injected = [fault for fault, number in schedule.fault_steps.items() if number <= furthest]
+            if injected:
+                counts[injected[-1]] += before.number - step.number + 1
+    return counts
+
+
 def describe_break_even(ours: Costs, peer: Costs) -> str:
     """Say at which rate of faults DeepSeekJob has the higher goodput."""
     extra_overhead = ours.overhead - peer.overhead

@@ -5,7 +5,14 @@ import re
 from benchmarks import save_pauses
 from benchmarks.comparison import model
 from benchmarks.comparison.chart import render_chart
-from benchmarks.comparison.costs import DAY_SECONDS, HOUR_SECONDS, Costs, compute_costs, describe_break_even
+from benchmarks.comparison.costs import (
+    DAY_SECONDS,
+    HOUR_SECONDS,
+    Costs,
+    compute_costs,
+    count_repeated_steps,
+    describe_break_even,
+)
 from benchmarks.comparison.results import FULL, Fault, Results, Schedule
 from benchmarks.comparison.rows import PAIRS
 from benchmarks.fault_matrix.report import render_table
@@ -87,10 +94,20 @@ def render_targets(results: Results, schedule: Schedule) -> str:
         "Pair",
         f"Our cost without faults (target: {100 * MAX_OVERHEAD:.0f} %)",
         "Our time with faults and the peer's (target: lower)",
-        "Our goodput is higher",
+        "With these settings, our goodput is higher",
         "Where we lose",
     )
     return render_table(header, lines)
+
+
+def render_repeated_steps(results: Results, schedule: Schedule) -> str:
+    lines = []
+    for pair in PAIRS:
+        for row in (pair.ours, pair.peer):
+            if run := results.find_run(row.name, has_faults=True):
+                counts = count_repeated_steps(run, schedule)
+                lines.append([row.title, *(str(counts[fault]) for fault in Fault)])
+    return render_table(("Repeated steps", *(fault.capitalize() for fault in Fault)), lines)
 
 
 def render_summary(results: Results, *, is_chinese: bool = False) -> str:
@@ -114,6 +131,7 @@ def render_measurements(results: Results, schedule: Schedule) -> str:
     parts = []
     if len(missing) < 2 * len(PAIRS):
         parts += [render_costs(results, schedule), render_targets(results, schedule)]
+        parts.append(render_repeated_steps(results, schedule))
         parts.append(f"![{CHART_DESCRIPTION}](../images/comparison.svg)")
         parts.append(f"Measured on {'; '.join(origins)}. [comparison.json](comparison.json) has every step.")
     if missing:

@@ -45,6 +45,10 @@ def test_costs_include_saves_slower_steps_and_repeated_steps() -> None:
     assert peer.compute_goodput(3600) == pytest.approx(3600 / (3600 * 752 / 749 + 349.5))
 
 
+def test_report_shows_the_repeated_steps_of_each_fault() -> None:
+    assert f"| {DEFAULT.peer.title} | 312 | 62 | 187 | 437 |" in report.render_measurements(simulate_pair(10), FULL)
+
+
 def test_report_shows_where_we_lose() -> None:
     text = report.render_measurements(simulate_pair(97), FULL)
     assert "| 2.40 %: **missed** | 2173 s and 2150 s: **missed** | at no rate of faults |" in text
