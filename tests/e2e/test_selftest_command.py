@@ -1,4 +1,4 @@
-"""Run `kubectl deepseek selftest` on a chart installation with default values."""
+"""Run `kubectl deepseek selftest` on a chart installation that sets only its images."""
 
 import json
 from collections.abc import Iterator
@@ -10,6 +10,7 @@ from tests.e2e.conftest import RELEASE, RELEASE_NAMESPACE, VALUES, Operator
 from tests.support import CHART
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
+from tools.localcluster.builds import list_chart_values
 
 pytestmark = pytest.mark.suite("pods")
 
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.suite("pods")
 @pytest.fixture
 def default_chart(helm: Command, operator: Operator) -> Iterator[None]:
     upgrade = ("upgrade", RELEASE, str(CHART), "--namespace", RELEASE_NAMESPACE, "--reset-values")
-    helm(*upgrade)
+    helm(*upgrade, "--set", ",".join(list_chart_values()))
     operator.wait()
     yield
     helm(*upgrade, "--set", VALUES)
