@@ -26,11 +26,11 @@ import uvloop
 from msgspec import structs
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.operator_client import compute_report_interval
 from ciuic_api.names import LABEL_WATCHDOG
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire import messages
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.pacing import ReportFilter
 from ciuic_operator import planner
 from ciuic_operator.connections.agent_server import certificates

@@ -8,11 +8,11 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.peers.heartbeat import PeerMonitor, create_identity
 from ciuic_agent.peers.parts import copy_parts
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.ranks.launch import Launcher
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
 from ciuic_store.buffer_tier import BufferTier
 from tests.support import benchmark_report

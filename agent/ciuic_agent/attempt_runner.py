@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ciuic.ipc import messages
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent import supervisor
 from ciuic_agent.bootstrap import AgentSetup
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
@@ -38,7 +39,6 @@ from ciuic_agent.ranks.local_command import LocalRanks
 from ciuic_agent.supervisor import Effect, Facts
 from ciuic_agent.threads import Wakeup, run_in_thread
 from ciuic_api.aio.tasks import spawn
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     AGENT_RESTARTED,
     RANKS_REMAIN,

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from msgspec.structs import replace
 
 from ciuic.ipc.save_requests import Orders
+from ciuic.protocol.records import CheckpointId
 from ciuic.protocol.variables import needs_declared_save
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.restorer import Restorer
@@ -32,7 +33,6 @@ from ciuic_agent.saves.requests import SaveRequester
 from ciuic_agent.saves.source import ScriptSource
 from ciuic_agent.threads import Wakeup, run_in_thread
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     DELETION_CONFIRMATION_SECONDS,
     AgentState,

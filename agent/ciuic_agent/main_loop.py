@@ -39,6 +39,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from ciuic.ipc import messages
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic_agent import log, supervisor
 from ciuic_agent.archiver import Archiver
 from ciuic_agent.attempt_runner import AttemptRunner
@@ -58,7 +59,7 @@ from ciuic_api.aio.loop_guard import guard_loop_if_requested
 from ciuic_api.aio.tasks import describe_failure
 from ciuic_api.names import SPARE
 from ciuic_api.wire import agent_config
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Directive, Report
+from ciuic_api.wire.messages import Directive, Report
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 
 from ciuic.ipc.processes import read_adapters, read_records
-from ciuic.protocol.records import merge_divergences
+from ciuic.protocol.records import CheckpointId, merge_divergences
 from ciuic_agent.attempt_runner import AttemptRunner
 from ciuic_agent.checkpoint_coordinator import CheckpointCoordinator
 from ciuic_agent.health.resource_pressure import ResourceMonitor
@@ -19,7 +19,6 @@ from ciuic_agent.ranks.activity import WriteMeter
 from ciuic_agent.rdma.transport import explain_transport, has_detectable_transport
 from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.reasons import Reason
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, PodWarning, RankState, Report, TransportUse
 from ciuic_api.wire.preflight import Preflight
 from ciuic_store.volume_watch import DEADLINE_SECONDS, find_blocked_volume

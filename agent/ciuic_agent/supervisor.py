@@ -13,8 +13,8 @@ A restart after a failure goes through these states and effects:
 
 from dataclasses import dataclass, replace
 
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive, StopSave
+from ciuic.protocol.records import CheckpointId, StopSave
+from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive
 
 KILL_TIMEOUT_SECONDS = 60.0
 """The pod is reported as unusable if rank processes survive SIGKILL for this long.

@@ -27,9 +27,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, SupportsFloat
 
-from ciuic.ipc.progress import Phase, ProgressWriter, Source
+from ciuic.ipc.progress import ProgressWriter, Source
 from ciuic.ipc.rank_env import ATTEMPT, PROGRESS_FILE
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES, STANDARD_NAMES, is_valid_name
+from ciuic.protocol.phases import Phase
 
 from .ipc import flight_recorder
 from .system import ptrace

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, list_blocks, read_best_checkpoint
 from ciuic_store.shards import ShardReader, ShardStream

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ciuic.ipc.save_requests import RECORD_FILE
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.transfers import count_copy_threads, run_concurrently
 from ciuic_store.locations import Download, Fetcher, Location
 from ciuic_store.manifest import DamagedCheckpointError, list_blocks

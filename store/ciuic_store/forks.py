@@ -9,7 +9,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.manifest import Manifest

@@ -6,7 +6,8 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import Attempt, filter_by_lineage
 from ciuic_store.snapshots.checksum import combine_crc32s
 from ciuic_store.snapshots.shard_format import ShardFormatError, parse_header
 

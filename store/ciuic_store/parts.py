@@ -23,7 +23,7 @@ from typing import NamedTuple
 import msgspec
 
 from ciuic.ipc.checkpoint_directory import Digest, TrainingStage
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.base import StoreRejectedError
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, describe_newer_format, list_blocks

@@ -14,7 +14,7 @@ from typing import Annotated
 
 import msgspec
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.base import ObjectNotFoundError, Store
 
 _NAME = re.compile(r"(?P<step>\d{1,18})\.a(?P<attempt>\d{1,18})\.\w+\.json")

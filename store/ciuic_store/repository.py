@@ -56,10 +56,11 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from ciuic.ipc.checkpoint_directory import BatchDigest
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.compatibility import describe_key_difference
 from ciuic_api.wire.agent_config import get_code_key
 from ciuic_api.wire.fingerprint import Fingerprint
-from ciuic_api.wire.lineage import Attempt, CheckpointId, trace_lineage
+from ciuic_api.wire.lineage import Attempt, trace_lineage
 from ciuic_api.wire.messages import Owner, StoredCheckpoints
 from ciuic_store.backends.base import (
     PART_BYTES,

@@ -23,7 +23,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import NamedTuple
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, find_fork_steps
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import Attempt, filter_by_lineage, find_fork_steps
 from ciuic_api.wire.messages import RetentionPolicy
 
 MIN_RECENT_CHECKPOINTS = 2

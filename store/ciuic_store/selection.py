@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 
-from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import filter_by_lineage
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreRejectedError
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.pins import PinRefusedError

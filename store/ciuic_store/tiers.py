@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.shards import ShardReader

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import filter_by_lineage
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.locations import Location, StoredFile
 from ciuic_store.manifest import DamagedCheckpointError, Manifest

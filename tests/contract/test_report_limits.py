@@ -7,10 +7,10 @@ import msgspec
 import pytest
 from msgspec import inspect, structs
 
-from ciuic.protocol.records import MAX_MESSAGE_CHARACTERS, MAX_SENTENCE_CHARACTERS, Finding
+from ciuic.protocol.records import MAX_MESSAGE_CHARACTERS, MAX_SENTENCE_CHARACTERS, Finding, Rollback
 from ciuic_api.wire import messages
 from ciuic_api.wire.limits import UnknownMessageError
-from ciuic_api.wire.messages import Directive, RankOutput, Report, Rollback
+from ciuic_api.wire.messages import Directive, RankOutput, Report
 from tests.support.attacks.reports import REPORT_TYPE, Filler, walk_type
 from tests.support.builders import training_report
 

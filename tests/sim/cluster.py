@@ -13,12 +13,12 @@ from typing import Any
 
 from msgspec import structs
 
+from ciuic.protocol.records import CheckpointId, Skip
 from ciuic_api.names import SPARE, pod_name
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import JobStatus, Revision
-from ciuic_api.wire.lineage import CheckpointId, Skip
 from ciuic_api.wire.messages import MAX_REPORT_INTERVAL_SECONDS, Directive, Report
 from ciuic_api.wire.pacing import MAX_QUIET_SECONDS, has_speed_changed, needs_pass
 from ciuic_operator import planner

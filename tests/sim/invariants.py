@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import MAX_FAILURE_HISTORY, TERMINAL, JobStatus, State
 from ciuic_api.status.waits import WaitKind
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, RetentionPolicy, RunState, StoreState, Tier
 from ciuic_operator.model.plan import EmitEvent, Plan
 from ciuic_operator.model.status import seconds_since

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import STOPPED_EXIT_CODE, CheckpointId, RestoreFailure, Rollback, Skip
 from ciuic_agent import supervisor
 from ciuic_agent.supervisor import Facts, SupervisorState
 from ciuic_api.names import SPARE
-from ciuic_api.wire.lineage import CheckpointId, Skip, find_fork_steps
+from ciuic_api.wire.lineage import find_fork_steps
 from ciuic_api.wire.messages import (
     AGENT_RESTARTED,
     RANKS_REMAIN,
-    STOPPED_EXIT_CODE,
     AgentFailure,
     AgentState,
     CheckpointUse,
@@ -29,18 +29,16 @@ from ciuic_api.wire.messages import (
     LoadFailure,
     Owner,
     PeerHealth,
-    Preflight,
     RankState,
     Report,
-    RestoreFailure,
     ResumeEvidence,
-    Rollback,
     RunState,
     Stack,
     Tier,
     UploadState,
 )
 from ciuic_api.wire.pacing import ReportFilter
+from ciuic_api.wire.preflight import Preflight
 from tests.sim.uploader import Uploader, is_on_lineage
 from tests.support import builders
 

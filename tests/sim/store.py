@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import cast
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, trace_lineage
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import Attempt, trace_lineage
 from ciuic_api.wire.messages import Owner, RunState, StoreState
 from ciuic_store.backends.base import Store as ObjectStore
 from ciuic_store.claims import ClaimLog

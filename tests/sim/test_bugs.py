@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.planner.checkpoints.saved_progress import Progress
 from ciuic_operator.planner.recovery import failure_history
 from tests.sim.cluster import Cluster, Workload

@@ -6,12 +6,13 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as changed
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent import supervisor
 from ciuic_agent.supervisor import Adopt, Effect, Facts, SupervisorState
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, Report, StoreState
+from ciuic_api.wire.pacing import HEARTBEAT_TIMEOUT_SECONDS
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import Pod, World
@@ -149,7 +150,7 @@ def ignore_peer_reports(patch: Patch) -> None:
 
 
 def patch_lost_pod_detection(patch: Patch, detect: Callable[[World, Pod], PodOutage]) -> None:
-    def broken(world: World, seconds: float = heartbeats.HEARTBEAT_TIMEOUT_SECONDS) -> tuple[PodOutage, ...]:
+    def broken(world: World, seconds: float = HEARTBEAT_TIMEOUT_SECONDS) -> tuple[PodOutage, ...]:
         candidates = (detect(world, pod) for pod in world.current_pods.values())
         return tuple(item for item in candidates if item.seconds >= seconds)
 

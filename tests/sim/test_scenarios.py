@@ -4,9 +4,9 @@ from functools import partial
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.watchdog.hang_detection import UNATTRIBUTED_TIMEOUT_FACTOR
 from ciuic_operator.watchdog.heartbeats import UNREACHABLE_SECONDS
 from ciuic_store import retention

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, find_fork_steps
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import Attempt, find_fork_steps
 from ciuic_api.wire.messages import DELETION_CONFIRMATION_SECONDS, Directive, RetentionPolicy
 from ciuic_store.manifest import merge_attempts
 from ciuic_store.retention import Inventory, Traits, select_deletions

@@ -5,25 +5,25 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId, RestoreFailure
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.status.job import JobStatus, ObservedCheckpoint, State
 from ciuic_api.status.problems import JobWarning
 from ciuic_api.status.waits import Stop, StopCause
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import (
     AgentFailure,
     AgentState,
     Owner,
     PodWarning,
-    Preflight,
     RankState,
     Report,
-    RestoreFailure,
     RunState,
     StoreState,
     Tier,
 )
+from ciuic_api.wire.preflight import Preflight
 from ciuic_operator.model.node_signals import Response, Signal, Source
 from ciuic_operator.model.status import parse_time, timestamp
 from ciuic_operator.model.world import Agent, Job, Pod, World

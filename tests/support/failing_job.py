@@ -8,10 +8,11 @@ from datetime import timedelta
 from typing import Any
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.ranks.exit_cause import describe_failure
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.waits import WaitKind
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import (
     AgentState,
     CheckpointUse,

@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
+from ciuic.protocol.records import CheckpointId, Skip
+from ciuic_api.wire.lineage import Attempt
 
 DIRECTORY = Path(__file__).parents[1] / "golden" / "checkpoint-v2"
 RUN_DIRECTORY = DIRECTORY / "run"

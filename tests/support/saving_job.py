@@ -17,6 +17,7 @@ import msgspec
 
 from ciuic.ipc.checkpoint_directory import Save, Scope
 from ciuic.ipc.save_requests import Orders
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import Ending, SourceDamagedError
 from ciuic_agent.peers.group import PodGroup
@@ -27,7 +28,7 @@ from ciuic_agent.saves.source import ScriptSource
 from ciuic_agent.saves.tracker import Access
 from ciuic_agent.saves.watcher import Watcher
 from ciuic_api.wire.agent_config import AgentConfig, StoreConfig
-from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
+from ciuic_api.wire.lineage import Attempt, filter_by_lineage
 from ciuic_api.wire.messages import Directive, Restore, RetentionPolicy, Tier
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.backends.transfers import run_concurrently

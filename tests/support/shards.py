@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.snapshots.memory_tier import MemoryTier, PinnedBuffer, ShardCorrupt
 from ciuic_store.snapshots.resharding import PARTITIONED
 from ciuic_store.snapshots.shard_format import ShardIdentity, TensorSpec, build_layout

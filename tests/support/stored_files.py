@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.chunks import ChunkWriter
 from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, LocalPart, SaveKind, list_versions
 from ciuic_store.repository import CheckpointRepository

@@ -7,8 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_store.backends.factory import open_store
 from ciuic_store.chunks import ChunkWriter
 from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileEntry, FileVersion, LocalPart, SaveKind, read_version

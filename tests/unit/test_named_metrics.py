@@ -9,8 +9,9 @@ import numpy
 import pytest
 
 from ciuic import progress
-from ciuic.ipc.progress import Phase, Progress, ProgressReader, ProgressWriter, create
+from ciuic.ipc.progress import Progress, ProgressReader, ProgressWriter, create
 from ciuic.protocol.named_values import MAX_VALUES
+from ciuic.protocol.phases import Phase
 from ciuic_agent.ranks.log_watch import LogWatcher
 from ciuic_agent.ranks.reporting import MetricsTracker
 from ciuic_api.history import build_sample, downsample

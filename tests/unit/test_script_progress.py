@@ -12,8 +12,9 @@ import pytest
 
 from ciuic import progress
 from ciuic.ipc import flight_recorder
-from ciuic.ipc.progress import Phase, ProgressReader, create
+from ciuic.ipc.progress import ProgressReader, create
 from ciuic.ipc.rank_env import ATTEMPT, PROGRESS_FILE
+from ciuic.protocol.phases import Phase
 from ciuic.system import ptrace
 from ciuic_agent.ranks.reporting import MetricsTracker, read_rank_states
 from ciuic_api.wire.messages import decode_report, encode

@@ -11,12 +11,12 @@ from pathlib import Path
 from msgspec import structs
 
 from ciuic.ipc import fork_points
+from ciuic.protocol.records import CheckpointId
 from ciuic.system.procfs import list_ancestors, list_descendants
 from ciuic_agent.ranks.cleanup import remove_unused_files
 from ciuic_api.aio.loop_guard import REPORT_FILE_ENV
 from ciuic_api.wire import agent_config
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.snapshots.memory_tier import MemoryTier, SnapshotHeader
 from tools.processes import launcher
 from tools.processes.launcher import add_time_scale

@@ -31,13 +31,14 @@ from ciuic.hook.forks import forking
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, progress, rank_env
 from ciuic.ipc.messages import FATAL_ERROR_PREFIX, RollbackRequested, Sender
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic.system import ptrace
 from ciuic_api.names import localize_commands
 from ciuic_api.spec.elastic import find_partition_error
 from ciuic_api.training.deepspeed_conflicts import find_deepspeed_error
 from ciuic_api.training.environment import LIBRARY_VARIABLES
 from ciuic_api.training.spec import LENGTH_REQUIRED, Training
-from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
+from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, PEER_FAILED_EXIT_CODE
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_trainer import library_notices, stop_request
 from ciuic_trainer.errors import (

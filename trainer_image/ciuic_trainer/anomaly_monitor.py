@@ -6,7 +6,8 @@ All ranks see the same loss, gradient norm and verdict, so they all run the same
 import torch
 
 from ciuic.ipc.messages import RankWarning, Sender
-from ciuic_api.wire.messages import Rollback, WarningReason
+from ciuic.protocol.records import Rollback
+from ciuic_api.wire.messages import WarningReason
 from ciuic_trainer.checkpoints.state import TrainState
 from ciuic_trainer.data.sampler import SampleOrder
 from ciuic_trainer.engine.device import gather_from_ranks

@@ -9,7 +9,7 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 
 _is_requested = False
 _is_deferred = False

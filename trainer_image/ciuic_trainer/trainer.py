@@ -33,8 +33,10 @@ import transformers
 
 from ciuic import progress
 from ciuic.ipc.messages import RankWarning, Sender, SettingsResolved
-from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.progress import ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import Skip
 from ciuic.protocol.units import format_bytes
 from ciuic_api.plurals import format_count
 from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
@@ -42,7 +44,6 @@ from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.memory_estimate import Estimate
 from ciuic_api.training.snapshot_layout import BUFFERS, estimate_shard_bytes
 from ciuic_api.training.spec import RankWeightsMode, Training
-from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import WarningReason
 from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.checkpoints.async_writer import verify_restored_shard

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import psutil
 
+from ciuic.protocol.records import Finding
 from ciuic.protocol.units import format_bytes
 from ciuic.system import cgroup_memory
 from ciuic_agent.host import get_host
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.messages import Finding
 from ciuic_store.file_tier import MAX_PARTS
 
 MARGIN_FRACTION = 0.1

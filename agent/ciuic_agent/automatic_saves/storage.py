@@ -20,11 +20,10 @@ from functools import partial
 from pathlib import Path
 
 from ciuic.ipc.save_requests import OWN_PREFIX, POOL_DIR
+from ciuic.protocol.records import CheckpointId, Finding
 from ciuic.protocol.units import format_bytes
 from ciuic_agent.automatic_saves.space import Gauge, Medium, count_needed_bytes, count_used_bytes, explain_obstacle
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import Finding
 from ciuic_store.file_tier import PARTIAL_PREFIX, FileTier
 from ciuic_store.parts import CheckpointPart
 from ciuic_store.snapshots.memory_tier import MemoryTierFull

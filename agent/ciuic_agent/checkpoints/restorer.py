@@ -17,11 +17,11 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from functools import partial
 
+from ciuic.protocol.records import CheckpointId, RestoreFailure
 from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.threads import run_in_thread
 from ciuic_api.aio.tasks import spawn
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import AgentFailure, RestoreFailure, RestoreWait
+from ciuic_api.wire.messages import AgentFailure, RestoreWait
 from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError
 from ciuic_store.buffer_tier import BuffersBusyError
 from ciuic_store.manifest import DamagedCheckpointError

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.wire.messages import PinOrders
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.manifest import DamagedCheckpointError

@@ -11,9 +11,10 @@ from dataclasses import dataclass
 
 import msgspec
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.fingerprint import describe_differences
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, Owner, RunState, StoreState
 from ciuic_store.backends.base import (
     CONNECT_SECONDS,

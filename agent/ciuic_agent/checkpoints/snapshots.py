@@ -11,9 +11,9 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import CheckpointSource, Upload, UploadContext, finishing_upload
 from ciuic_agent.peers.parts import PartReader
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Listener, Tier
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
 from ciuic_store.backends.transfers import run_concurrently

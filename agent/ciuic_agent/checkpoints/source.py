@@ -33,7 +33,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, is_on_lineage
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import Attempt, is_on_lineage
 from ciuic_api.wire.messages import Directive, RetentionPolicy
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.parts import FileChangedError

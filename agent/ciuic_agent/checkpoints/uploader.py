@@ -34,6 +34,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
+from ciuic.protocol.records import CheckpointId
 from ciuic.protocol.units import format_bytes
 from ciuic.system.priority import yield_to_ranks
 from ciuic_agent.checkpoints.resume_pins import ResumePins
@@ -41,7 +42,6 @@ from ciuic_agent.checkpoints.run_scanner import RunNotOwnedError
 from ciuic_agent.checkpoints.source import CheckpointSource, SourceDamagedError, Upload, UploadContext
 from ciuic_agent.threads import Worker
 from ciuic_api.backoff import backoff_seconds
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import PinOrders, RetentionPolicy, UploadState
 from ciuic_store.backends.base import StoreError, StoreFullError, WriteConflictError
 from ciuic_store.backends.transfers import TransferCanceledError

@@ -6,11 +6,11 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.peers.parts import copy_parts
 from ciuic_agent.threads import run_in_thread
 from ciuic_api.aio.tasks import spawn
 from ciuic_api.names import SPARE
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Handoff
 from ciuic_store.tiers import TierLayout
 

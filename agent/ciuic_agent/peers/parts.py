@@ -9,8 +9,8 @@ from http.client import HTTPException, HTTPSConnection
 
 import msgspec
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.peers import transfer
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
 from ciuic_store.backends.transfers import (

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
+from ciuic.protocol.records import CheckpointId
 from ciuic.system.priority import yield_to_ranks
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.parts import copy_parts
@@ -24,7 +25,7 @@ from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.aio.tasks import spawn
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
+from ciuic_api.wire.lineage import is_on_lineage
 from ciuic_api.wire.messages import Directive, Listener
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError

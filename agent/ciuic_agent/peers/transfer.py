@@ -15,9 +15,9 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ciuic.protocol.records import CheckpointId
 from ciuic.system.priority import yield_to_ranks
 from ciuic_api.aio.listener import Limits, ThreadedListener
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import bypass_socket_wrappers

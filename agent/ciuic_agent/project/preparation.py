@@ -24,6 +24,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from ciuic.protocol.records import Finding
 from ciuic_agent.interpreter import get_project_state_dir, get_ready_marker, get_virtual_environment
 from ciuic_agent.project.datasets import fetch_datasets
 from ciuic_agent.project.errors import PreparationError
@@ -32,7 +33,7 @@ from ciuic_agent.project.snapshot import UPLOAD_AGAIN, Snapshot
 from ciuic_agent.threads import run_in_thread
 from ciuic_api.backoff import backoff_seconds
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.messages import Finding, Preparation
+from ciuic_api.wire.messages import Preparation
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
 from ciuic_store.repository import CheckpointRepository
 

@@ -21,6 +21,7 @@ from ciuic.ipc import fault_injection, messages
 from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.processes import ProcessRecord, read_workers
 from ciuic.ipc.progress import Activity, Progress, ProgressReader
+from ciuic.protocol.records import Rollback
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.host import get_host
 from ciuic_agent.ranks import ray_cluster
@@ -62,7 +63,6 @@ from ciuic_api.wire.messages import (
     PhaseTime,
     PodWarning,
     RankState,
-    Rollback,
 )
 from ciuic_store.volume_watch import watch_volume
 

@@ -18,10 +18,10 @@ import psutil
 
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, launchers, progress, rank_env
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, RankVariables, write_instruction
-from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, parse_vendor
+from ciuic.protocol.variables import DIRECTORY_ENV
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.host import MACHINE, get_host

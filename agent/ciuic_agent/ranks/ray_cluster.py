@@ -32,9 +32,11 @@ from msgspec import structs
 from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.processes import ProcessRecord
-from ciuic.ipc.progress import Activity, Measurement, Phase, Progress, ProgressReader, Source
+from ciuic.ipc.progress import Activity, Measurement, Progress, ProgressReader, Source
 from ciuic.ipc.ray_cluster import RayProcess, RayRole
 from ciuic.protocol.named_values import MAX_VALUES
+from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic.system import cgroup_memory, procfs
 from ciuic_agent.interpreter import is_python
 from ciuic_agent.ranks.activity import ActivityTracker
@@ -43,7 +45,7 @@ from ciuic_agent.ranks.launch import RankSpec
 from ciuic_agent.ranks.per_node import LauncherProcesses
 from ciuic_agent.ranks.processes import ExitNotifier, RankProcess, RankProcesses, send_signal
 from ciuic_agent.ranks.reporting import RankInfo, add_group_timeout, add_step_origin, describe_progress
-from ciuic_api.wire.messages import MAX_INSPECTED_PROCESSES, STOPPED_EXIT_CODE, Actor, Directive, RankState, RayState
+from ciuic_api.wire.messages import MAX_INSPECTED_PROCESSES, Actor, Directive, RankState, RayState
 from ciuic_store.redaction import redact
 
 UNSET_VARIABLES = ("MASTER_PORT", "PET_MASTER_PORT", "RANK", "WORLD_SIZE")

@@ -11,16 +11,17 @@ import msgspec
 from msgspec.structs import replace
 
 from ciuic.ipc.messages import RankMessage
-from ciuic.ipc.progress import Measurement, Phase, Progress, ProgressReader, Source
+from ciuic.ipc.progress import Measurement, Progress, ProgressReader, Source
 from ciuic.progress import MAX_STEPS
 from ciuic.protocol.named_values import MAX_VALUES, STANDARD_NAMES, is_valid_name
+from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic.system.cgroup_memory import OomKill
 from ciuic_agent.ranks import exit_cause
 from ciuic_agent.ranks.log_watch import Capture
 from ciuic_agent.ranks.processes import RankProcess
 from ciuic_api.wire.messages import (
     LOADING_PHASES,
-    STOPPED_EXIT_CODE,
     AgentFailure,
     GpuUsage,
     Loss,

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ciuic.ipc.attempt_directory import Fact, write_instruction
-from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, STATE_PREFIX, Briefing, Observations
+from ciuic.ipc.checkpoint_directory import STATE_PREFIX, Briefing, Observations
+from ciuic.protocol.records import Finding
 from ciuic.protocol.units import format_bytes
-from ciuic.protocol.variables import RESUME_ENV, build_resume_variables, needs_declared_save
+from ciuic.protocol.variables import DIRECTORY_ENV, RESUME_ENV, build_resume_variables, needs_declared_save
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
 from ciuic_agent.ranks.unprotected_saves import UnprotectedSaves
@@ -26,7 +27,7 @@ from ciuic_agent.saves.watcher import LARGE_MIRROR_BYTES, Watcher
 from ciuic_agent.threads import Worker
 from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.messages import CheckpointUse, Finding, ScriptCheckpoint
+from ciuic_api.wire.messages import CheckpointUse, ScriptCheckpoint
 from ciuic_store.backends.base import StoreError, StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError

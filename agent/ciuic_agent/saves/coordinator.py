@@ -22,11 +22,11 @@ import msgspec
 from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.saves import rules
 from ciuic_agent.saves.rules import CompleteSave, Offer, Settings, View
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.parts import CheckpointPart, FileEntry, SaveKind
 

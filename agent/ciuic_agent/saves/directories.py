@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.saves import file_policy, ownership
 from ciuic_agent.saves.disk import Disk, keep_directory_time, move_file
 from ciuic_agent.saves.file_policy import Action, Evidence, File, Restart
@@ -29,7 +30,7 @@ from ciuic_agent.saves.patterns import Declarations, find_container, is_pointer,
 from ciuic_agent.saves.plan import RestoredFile, RestorePlan, create_files
 from ciuic_agent.saves.staging import StagingArea
 from ciuic_agent.saves.tracker import has_been_appended_to
-from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
+from ciuic_api.wire.lineage import is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.manifest import DamagedCheckpointError

@@ -38,6 +38,7 @@ import msgspec
 import psutil
 
 from ciuic.ipc.checkpoint_directory import MAX_STAGES, STATE_PREFIX, BatchDigest
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.host import get_host
 from ciuic_agent.interpreter import get_ready_marker
 from ciuic_agent.ranks.caches import list_own_caches
@@ -46,7 +47,6 @@ from ciuic_agent.saves.patterns import find_container, find_match, is_within, is
 from ciuic_agent.saves.rules import UNKNOWN_VOLUME
 from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.parts import DEFAULT_MODE, CheckpointPart, FileVersion, SaveRecord, read_version, read_version_and_mode
 from ciuic_store.volume_watch import watch_volume
 

@@ -21,6 +21,7 @@ import msgspec
 
 from ciuic.ipc import processes
 from ciuic.ipc.checkpoint_directory import Digest, TrainingStage
+from ciuic.protocol.records import CheckpointId, Finding
 from ciuic.protocol.units import format_bytes
 from ciuic_agent.saves.disk import copy_file
 from ciuic_agent.saves.patterns import (
@@ -35,8 +36,6 @@ from ciuic_agent.saves.patterns import (
 )
 from ciuic_agent.saves.relocation import relocate_stored
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import Finding
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.locations import Download, Fetcher, Location, Opener

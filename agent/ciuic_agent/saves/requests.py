@@ -10,10 +10,11 @@ from pathlib import Path
 
 from ciuic.ipc.attempt_directory import write_instruction
 from ciuic.ipc.processes import ProcessRecord, read_records
-from ciuic.ipc.save_requests import Orders, SaverState, StopSave
+from ciuic.ipc.save_requests import Orders, SaverState
+from ciuic.protocol.records import Finding, StopSave
 from ciuic.system import procfs
 from ciuic_api.aio.logs import OnceLogger
-from ciuic_api.wire.messages import Directive, Finding, SaveReport
+from ciuic_api.wire.messages import Directive, SaveReport
 
 logger = logging.getLogger(__name__)
 

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import BatchDigest
 from ciuic.ipc.save_requests import POOL_DIR
+from ciuic.protocol.records import CheckpointId, Finding
 from ciuic.protocol.units import format_bytes
 from ciuic_agent.automatic_saves.storage import INCOMING_DIR, RESTORED_DIR, AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import RestoreRefusedError
@@ -42,8 +43,8 @@ from ciuic_agent.saves.plan import RestorePlan, build_plan, open_stored, place_f
 from ciuic_agent.saves.relocation import relocate_stored
 from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId, is_on_lineage
-from ciuic_api.wire.messages import Directive, Finding
+from ciuic_api.wire.lineage import is_on_lineage
+from ciuic_api.wire.messages import Directive
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError, StoreUnreachableError
 from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.file_tier import FileTier

@@ -25,9 +25,8 @@ from typing import NamedTuple
 import msgspec
 
 from ciuic.ipc.checkpoint_directory import Save, Scope, TrainingStage
-from ciuic.protocol.records import Finding
+from ciuic.protocol.records import CheckpointId, Finding
 from ciuic_agent.checkpoints.source import FAILURES, Ending
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.parts import FileEntry, SaveKind
 
 QUIET_SECONDS = 10.0

@@ -22,6 +22,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import BatchDigest
+from ciuic.protocol.records import CheckpointId, Finding
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import (
     CheckpointSource,
@@ -43,8 +44,7 @@ from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
 from ciuic_agent.saves.watcher import Watcher
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import CheckpointUse, Directive, Finding
+from ciuic_api.wire.messages import CheckpointUse, Directive
 from ciuic_store.backends.base import StoreError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.chunks import ChunkWriter

@@ -17,6 +17,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Save, Scope, TrainingStage, list_stage_directories
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.saves import file_policy, ownership, rules
 from ciuic_agent.saves.confinement import PathSigner
@@ -31,7 +32,6 @@ from ciuic_agent.saves.rules import DeclaredSave, Offer, View
 from ciuic_agent.saves.staging import StagingArea
 from ciuic_agent.saves.tracker import Scan, Tracker
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive
 from ciuic_store.parts import (
     DEFAULT_MODE,

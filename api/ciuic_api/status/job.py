@@ -8,7 +8,14 @@ from pydantic.alias_generators import to_camel
 
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS
 from ciuic.protocol.phases import Phase
-from ciuic.protocol.records import MAX_ADAPTER_NAME_CHARACTERS, MAX_ADAPTERS, MAX_SENTENCE_CHARACTERS, AdapterState
+from ciuic.protocol.records import (
+    MAX_ADAPTER_NAME_CHARACTERS,
+    MAX_ADAPTERS,
+    MAX_SENTENCE_CHARACTERS,
+    AdapterState,
+    CheckpointId,
+    Skip,
+)
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import MAX_REQUEST_CHARACTERS
 from ciuic_api.reasons import WARNINGS
@@ -16,7 +23,7 @@ from ciuic_api.schedulers import SCHEDULERS
 from ciuic_api.schema import OMIT_IF_EMPTY, Schema, Truncated
 from ciuic_api.spec.scheduling import SchedulerName
 from ciuic_api.stored_status import unpack_status
-from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Tier, Transport
 
 from .goodput import Goodput, Stages

@@ -3,8 +3,8 @@
 import enum
 from typing import Annotated
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.schema import Schema, Truncated
-from ciuic_api.wire.lineage import CheckpointId
 
 from .problems import REMEDY_MAX
 

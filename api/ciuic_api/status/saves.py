@@ -3,9 +3,9 @@
 import enum
 from typing import Annotated
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.names import MAX_REQUEST_CHARACTERS
 from ciuic_api.schema import Schema, Truncated
-from ciuic_api.wire.lineage import CheckpointId
 
 TEXT_MAX = 512
 

@@ -30,6 +30,7 @@ HUB_FIELDS = ("subset", "split", "revision")
 RUN_SCHEME = "run://"
 """A URL with this scheme is relative to the run's location in the checkpoint store, which may be a volume."""
 EXPORT_PROVENANCE = "ciuic_export.json"
+"""This file records the job, step and pretrained model of an export."""
 EXPORT_DIRECTORY = "export"
 
 

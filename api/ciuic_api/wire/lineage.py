@@ -11,8 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from ciuic.protocol.records import CheckpointId as CheckpointId
-from ciuic.protocol.records import Skip as Skip
+from ciuic.protocol.records import CheckpointId, Skip
 
 from .limits import limit as limit_length
 

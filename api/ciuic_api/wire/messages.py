@@ -12,18 +12,22 @@ import msgspec
 
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES
 from ciuic.protocol.phases import Phase
-from ciuic.protocol.records import MAX_ADAPTERS, AdapterUse, AutomaticResume, Divergence
-from ciuic.protocol.records import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
-from ciuic.protocol.records import Finding as Finding
-from ciuic.protocol.records import RestoreFailure as RestoreFailure
-from ciuic.protocol.records import Rollback as Rollback
-from ciuic.protocol.records import StateVerdict as StateVerdict
-from ciuic.protocol.records import StopSave as StopSave
+from ciuic.protocol.records import (
+    MAX_ADAPTERS,
+    AdapterUse,
+    AutomaticResume,
+    CheckpointId,
+    Divergence,
+    Finding,
+    RestoreFailure,
+    Rollback,
+    StateVerdict,
+    StopSave,
+)
 
 from .limits import MAX_RANKS, Codec, Name, Sentence, Text, limit
-from .lineage import Attempt, CheckpointId, Int64
-from .preflight import BenchmarkRequest, Interface, PreflightMode, ProbeTarget
-from .preflight import Preflight as Preflight
+from .lineage import Attempt, Int64
+from .preflight import BenchmarkRequest, Interface, Preflight, PreflightMode, ProbeTarget
 
 PATH = "/v1/agent"
 HEADER_NAMESPACE = "X-Ciuic-Namespace"

@@ -7,13 +7,13 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.names import OBJECT_NAME, default_run
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.restart_request import RestartOptions
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_cli.common.console import out, print_hint, print_result
 from ciuic_cli.local.continuation import build_continuation, can_continue
 from ciuic_cli.views.status import RESUME_COLORS

@@ -7,10 +7,11 @@ from collections.abc import Sequence
 
 import msgspec
 
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic_api.reasons import Reason
 from ciuic_api.records import Incident, PodRow, RankRow, RankTable
 from ciuic_api.status.job import TERMINAL, State
-from ciuic_api.wire.messages import LOADING_PHASES, STOPPED_EXIT_CODE
+from ciuic_api.wire.messages import LOADING_PHASES
 from deepseekjob.cluster.job_summary import JobSummary
 from deepseekjob.cluster.kube import Json
 

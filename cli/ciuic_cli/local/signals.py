@@ -16,7 +16,7 @@ from pathlib import Path
 
 from ciuic.ipc.processes import Evidence, ProcessRecord, read_workers
 from ciuic.ipc.progress import ProgressReader
-from ciuic.ipc.save_requests import StopSave
+from ciuic.protocol.records import StopSave
 from ciuic.system import procfs
 from ciuic_agent.command_state import FORWARDED_SIGNALS, CommandState, signal_command
 

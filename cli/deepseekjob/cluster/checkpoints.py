@@ -12,8 +12,8 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store import selection
 from ciuic_store.backends.base import ObjectNotFoundError

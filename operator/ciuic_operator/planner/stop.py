@@ -44,10 +44,11 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.waits import DrainedPod, Stop, StopCause, WaitKind
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
+from ciuic_api.wire.messages import AgentState
 from ciuic_operator.model.plan import Plan, make_wait_plan
 from ciuic_operator.model.status import join_sentences, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import RECONNECT_SECONDS, Agent, Pod, World

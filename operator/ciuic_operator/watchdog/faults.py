@@ -8,6 +8,7 @@ import signal
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from ciuic.protocol.records import STOPPED_EXIT_CODE, CheckpointId, RestoreFailure
 from ciuic_api import signatures
 from ciuic_api.reasons import Reason
 from ciuic_api.schema import quantity_bytes
@@ -15,18 +16,15 @@ from ciuic_api.signatures import Scope, Signature, find_signature
 from ciuic_api.spec.pod.shared_memory import find_shm_limit
 from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.wire.agent_config import ShmLimit
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     AGENT_RESTARTED,
     CRASH_EXIT_CODES,
-    STOPPED_EXIT_CODE,
     UNKNOWN_SIGNAL_EXIT_CODE,
     AgentFailure,
     AgentState,
     LogObservation,
     RankState,
     Report,
-    RestoreFailure,
 )
 from ciuic_operator.model.plan import Notice
 from ciuic_operator.model.status import join_sentences

@@ -10,7 +10,7 @@ import math
 from dataclasses import dataclass
 
 from ciuic_api.spec.watchdog import Detector
-from ciuic_api.wire.pacing import HEARTBEAT_TIMEOUT_SECONDS as HEARTBEAT_TIMEOUT_SECONDS
+from ciuic_api.wire.pacing import HEARTBEAT_TIMEOUT_SECONDS
 from ciuic_operator.model.world import RECONNECT_SECONDS, Agent, Pod, World
 
 SUSPECT_AFTER_SECONDS = 6.0

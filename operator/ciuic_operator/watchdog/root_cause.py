@@ -9,9 +9,10 @@ from collections import Counter
 from collections.abc import Sequence, Set
 from dataclasses import replace
 
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import MEGATRON_RERUN_REQUESTED
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
+from ciuic_api.wire.messages import Report
 from ciuic_api.wire.pacing import HEARTBEAT_TIMEOUT_SECONDS
 from ciuic_operator.model.status import join_sentences
 from ciuic_operator.model.world import RECONNECT_SECONDS, World

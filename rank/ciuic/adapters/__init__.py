@@ -38,7 +38,7 @@ from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
 from ciuic.hook.saves.save_requests import Saver, save_requests
 from ciuic.ipc.checkpoint_directory import Scope
-from ciuic.ipc.progress import Phase
+from ciuic.protocol.phases import Phase
 
 __all__ = ["Adapter", "Phase", "Saver", "Scope", "checkpoints", "heartbeats", "save_requests", "wrap"]
 

@@ -20,8 +20,9 @@ from pathlib import Path
 
 from ciuic.ipc import processes, progress, rank_env
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, RankVariables, write_instruction
-from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, RESUME_ENV, Briefing, Observations
+from ciuic.ipc.checkpoint_directory import Briefing, Observations
 from ciuic.protocol.records import AdapterState
+from ciuic.protocol.variables import DIRECTORY_ENV, RESUME_ENV
 
 __all__ = ["ConformanceError", "check_adapter"]
 

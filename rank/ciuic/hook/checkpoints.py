@@ -52,6 +52,7 @@ from ciuic.ipc.checkpoint_directory import (
     UnprotectedSave,
 )
 from ciuic.protocol.records import AutomaticResume, Finding
+from ciuic.protocol.variables import DIRECTORY_ENV, RESUME_ENV
 
 from . import batch_digest, errors, exits, training_stages
 from .patching import after_fork, find_distributed, get_argument, guarded, log, passing_errors, wrap
@@ -708,7 +709,7 @@ class CheckpointEvents:
         """Make `directory` a checkpoint directory, unless the job or the running stage already has one."""
         directory = _resolve(directory)
         known = self._observations.directories
-        if os.environ.get(records.DIRECTORY_ENV) or self.stage_directory:
+        if os.environ.get(DIRECTORY_ENV) or self.stage_directory:
             return
         if not _is_below(directory, self._list_checkpoint_directories()) and len(known) < MAX_ENTRIES:
             self._update(directories=(*known, directory))
@@ -724,7 +725,7 @@ class CheckpointEvents:
 
     def _list_checkpoint_directories(self) -> list[str]:
         stage_directories = records.list_stage_directories(self._observations.stages)
-        directories = (os.environ.get(records.DIRECTORY_ENV), *stage_directories, *self._observations.directories)
+        directories = (os.environ.get(DIRECTORY_ENV), *stage_directories, *self._observations.directories)
         return [_resolve(directory) for directory in directories if directory]
 
     def _list_watched_directories(self) -> list[str]:
@@ -927,7 +928,7 @@ class CheckpointEvents:
 
     @property
     def _restored_path(self) -> str:
-        return self._briefing.automatic_directory or os.environ.get(records.RESUME_ENV, "")
+        return self._briefing.automatic_directory or os.environ.get(RESUME_ENV, "")
 
     @property
     def remote_files(self) -> set[str]:

@@ -17,9 +17,10 @@ from typing import Any
 
 from ciuic import progress
 from ciuic.ipc.processes import Evidence
-from ciuic.ipc.progress import Phase, Progress, ProgressReader, ProgressWriter, Source
+from ciuic.ipc.progress import Progress, ProgressReader, ProgressWriter, Source
 from ciuic.ipc.rank_env import ATTEMPT, PROGRESS_FILE
 from ciuic.protocol.named_values import STANDARD_NAMES, is_valid_name
+from ciuic.protocol.phases import Phase
 
 from . import registration
 from .checkpoints import checkpoints

@@ -30,6 +30,7 @@ from ciuic.ipc.attempt_directory import get_attempt_dir
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
 from ciuic.ipc.files import read_json, write_json
 from ciuic.protocol.records import AutomaticResume
+from ciuic.protocol.variables import DIRECTORY_ENV
 
 CauseAndRemedy = tuple[str, str]
 """A cause and its remedy, both as complete sentences."""
@@ -199,7 +200,7 @@ def describe_other_training(displaced: TrainingStage, stage: TrainingStage) -> s
 
 
 def _describe_origin(briefing: Briefing) -> str:
-    variables = (os.environ.get(name, "") for name in ("WORLD_SIZE", records.DIRECTORY_ENV))
+    variables = (os.environ.get(name, "") for name in ("WORLD_SIZE", DIRECTORY_ENV))
     return "/".join((briefing.job_uid, str(briefing.program_checksum), *variables))
 
 

@@ -15,10 +15,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from ciuic.protocol.records import AutomaticResume, Finding, StateVerdict
-from ciuic.protocol.variables import DIRECTORY_ENV as DIRECTORY_ENV
-from ciuic.protocol.variables import RESUME_ENV as RESUME_ENV
-from ciuic.protocol.variables import RESUME_STEP_ENV as RESUME_STEP_ENV
-from ciuic.protocol.variables import build_resume_variables as build_resume_variables
 
 STATE_PREFIX = ".ciuic"
 MAX_STAGES = 64

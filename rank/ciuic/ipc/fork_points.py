@@ -13,7 +13,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import checkpoint_directory, fault_injection, flight_recorder, processes, rank_env
+from ciuic.protocol.variables import RESUME_ENV, RESUME_STEP_ENV
+
+from . import fault_injection, flight_recorder, processes, rank_env
 
 STANDBY_ENV = "CIUIC_STANDBY_DIR"
 """If the built-in trainer finds a parent directory in this variable, it becomes the parent of all ranks of the pod."""
@@ -31,8 +33,8 @@ ATTEMPT_VARIABLES = frozenset(
         rank_env.ATTEMPT,
         rank_env.RANK_ENV,
         rank_env.PROGRESS_FILE,
-        checkpoint_directory.RESUME_ENV,
-        checkpoint_directory.RESUME_STEP_ENV,
+        RESUME_ENV,
+        RESUME_STEP_ENV,
         flight_recorder.ENV,
         fault_injection.ENV,
         *RENDEZVOUS_VARIABLES,

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES
-from ciuic.protocol.phases import Phase as Phase
+from ciuic.protocol.phases import Phase
 
 from . import phase_durations
 

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ciuic.protocol.records import Finding
-from ciuic.protocol.records import StopSave as StopSave
+from ciuic.protocol.records import Finding, StopSave
 
 from .checkpoint_directory import Digest
 

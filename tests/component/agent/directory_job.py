@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import PinOrders, Report, ResumeEvidence, RetentionPolicy
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import quiesce

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import AgentState, Report, RunState, StoreState
 from ciuic_operator.planner.checkpoints.selection import CheckpointSelection, select_checkpoint
 from tests.component.agent.conftest import NewAgent

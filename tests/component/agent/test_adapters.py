@@ -13,7 +13,7 @@ from ciuic.adapters.conformance import ConformanceError, check_adapter
 from ciuic.hook.adapters import ADAPTERS
 from ciuic.hook.adapters.adapter import BuiltInAdapter
 from ciuic.ipc import processes
-from ciuic.ipc.progress import Phase
+from ciuic.protocol.phases import Phase
 from ciuic.protocol.records import AdapterState
 from tests.support import environments, simulated_gpus, workloads
 from tests.support.adapter_example import EXAMPLE, GUIDE, install_example

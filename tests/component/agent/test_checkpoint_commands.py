@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.__main__ import main
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.parts import SaveKind

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.names import SPARE
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.planner.checkpoints.selection import StartDecision
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.snapshot_job import SLOTS, Job

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.base import StoreUnreachableError, WriteConflictError
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository

@@ -17,13 +17,14 @@ from typing import Any, TypeVar
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints import uploader
 from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
+from ciuic_api.wire.lineage import Attempt, filter_by_lineage
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.wire.messages import AgentState, Report
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import quiesce

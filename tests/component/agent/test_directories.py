@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.saves.disk import find_state_dir
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, LoadFailure, Report
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directory_job import FRAMEWORK, SCRIPT, Job, send_command

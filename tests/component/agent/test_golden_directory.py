@@ -8,8 +8,8 @@ import shutil
 import sys
 from pathlib import Path
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import CheckpointId
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directory_job import FRAMEWORK, Job
 from tests.support.checkpoint_files import read_tree

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from ciuic.ipc.progress import Phase
+from ciuic.protocol.phases import Phase
 from ciuic_api.wire.messages import Report
 from ciuic_operator.model.phase_timeouts import update_phase_durations
 from ciuic_operator.watchdog import hang_attribution

@@ -24,13 +24,14 @@ from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
 from ciuic.ipc import checkpoint_directory as records, processes, progress as progress_file
 from ciuic.ipc.attempt_directory import write_instruction
+from ciuic.protocol.variables import RESUME_ENV
 
 here, seen = pathlib.Path.cwd(), {}
 write_instruction(here, processes.Reply(10**6), os.getpid())
 
 def start_attempt(restored="", stages=()):
     write_instruction(here, records.Briefing("uid", stages))
-    os.environ[records.RESUME_ENV] = restored
+    os.environ[RESUME_ENV] = restored
     (here / "stages-0.json").unlink(missing_ok=True)
     progress_file.create(here / "progress-0")
     progress.set_writer(None)

@@ -9,7 +9,8 @@ import pytest
 from ciuic.hook.startup import find_launcher
 from ciuic.ipc import exits, processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, Fact
-from ciuic.ipc.progress import Phase, Source
+from ciuic.ipc.progress import Source
+from ciuic.protocol.phases import Phase
 from ciuic_agent.bootstrap import install_pth_files
 from ciuic_agent.ranks.launch import Launcher
 from tests.support.builders import agent_config

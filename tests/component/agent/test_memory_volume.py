@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.snapshots.memory_tier import (
     GROWTH_BYTES,

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.repository import CheckpointRepository
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.snapshot_job import Job

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.peers import heartbeat, transfer
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Listener, Peer
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError

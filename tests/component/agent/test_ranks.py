@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState, LogPattern
+from ciuic.protocol.records import STOPPED_EXIT_CODE, CheckpointId, Skip
+from ciuic_api.wire.lineage import Attempt
+from ciuic_api.wire.messages import AgentState, LogPattern
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import has_exited, quiesce, request_start, start_ranks
 from tests.support.fakes.agent_server import FakeAgentServer

@@ -12,13 +12,14 @@ import msgspec
 import psutil
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.peers import heartbeat
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.parts import copy_parts
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.names import SPARE
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, Handoff, Listener, Peer
 from ciuic_operator.planner.checkpoints.selection import StartDecision, select_tier
 from ciuic_store.backends.base import StoreUnreachableError

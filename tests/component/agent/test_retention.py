@@ -5,7 +5,7 @@ import itertools
 import msgspec
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.manifest import read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository

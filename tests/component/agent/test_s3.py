@@ -17,9 +17,9 @@ from botocore.httpsession import URLLib3Session
 from urllib3 import HTTPResponse
 from urllib3.exceptions import SSLError
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, StoreState
 from ciuic_store.backends.base import PART_ATTEMPTS, PART_BYTES, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.s3 import COMPLETE_UPLOAD_SECONDS, READ_SECONDS, S3Store

@@ -4,8 +4,8 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator import planner
 from ciuic_operator.model.world import Agent
 from tests.component.agent.conftest import NewAgent

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.base import PART_BYTES, ObjectNotFoundError
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError

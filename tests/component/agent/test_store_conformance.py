@@ -20,9 +20,10 @@ import msgspec
 import pytest
 from botocore.exceptions import ClientError
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Owner
 from ciuic_store.backends.base import PART_BYTES, Store, call_with_retries
 from ciuic_store.backends.factory import open_store, parse_url

@@ -14,10 +14,10 @@ from unittest.mock import patch
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic.system import cgroup_memory, priority
 from ciuic_agent.checkpoints.snapshots import SnapshotSource, fetch_checkpoint
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends import transfers
 from ciuic_store.backends.base import PART_BYTES, CopySource, Store, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.factory import open_store

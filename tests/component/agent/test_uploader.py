@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId, Skip
 from ciuic_agent.checkpoints import uploader
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_agent.checkpoints.source import UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
 from ciuic_agent.threads import Worker
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import RetentionPolicy, StoredCheckpoints
 from ciuic_store.backends.base import (
     PART_ATTEMPTS,

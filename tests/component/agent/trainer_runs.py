@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.repository import CheckpointRepository
 from tests.component.agent.directives import has_exited
 from tests.component.agent.snapshot_job import Job

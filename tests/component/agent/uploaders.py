@@ -4,10 +4,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_agent.checkpoints.source import CheckpointSource, UploadContext
 from ciuic_agent.checkpoints.uploader import Uploader
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.manifest import ShardRecord

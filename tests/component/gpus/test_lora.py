@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from tests.component.gpus.training_runs import STEPS, train
 from tests.component.train.lora_settings import LORA, describe_training, write_model
 from tests.support import corpus

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.model import MODELSCOPE_SCHEME
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.repository import CheckpointRepository
 from tests.component.agent.conftest import NewAgent, agent_server, credentials, new_agent, run, s3
 from tests.component.agent.snapshot_job import Job

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from ciuic.ipc import processes
-from ciuic.ipc.checkpoint_directory import RESUME_ENV, Comparison, Observations
+from ciuic.ipc.checkpoint_directory import Comparison, Observations
 from ciuic.protocol.records import StateVerdict
+from ciuic.protocol.variables import RESUME_ENV
 from tests.support import simulated_gpus
 from tests.support.simulated_gpus.attempts import run_attempt
 from tests.support.simulated_gpus.frameworks import SCRIPTS, Program

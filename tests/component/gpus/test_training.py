@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from tests.component.gpus.training_runs import MICRO_STEPS, MOE_LAYERS, STEPS, train
 from tests.support import corpus
 

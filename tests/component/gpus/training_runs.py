@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_store.snapshots.shard_format import parse_shard
 from tests.support import simulated_gpus

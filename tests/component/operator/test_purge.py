@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.wire.messages import Owner
 from ciuic_store.backends.base import StoreRejectedError
 from ciuic_store.backends.s3 import S3Store

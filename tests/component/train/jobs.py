@@ -5,9 +5,10 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.ipc import messages
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.ranks.reporting import decode_rank_message
 from ciuic_api.training.compatibility import build_compatibility_key
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord

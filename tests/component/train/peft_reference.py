@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.lora_settings import LORA, STEPS
 from tests.support.processes.ranks import Attempt, Job
 from tests.support.trl_reference import load_base_model

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import ciuic_api.wire.lineage
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints import snapshots
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord

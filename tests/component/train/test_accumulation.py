@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from tests.component.train.jobs import training
 from tests.component.train.patches import with_fp16
 from tests.support.fakes.gpu_driver import install_driver, set_driver_state

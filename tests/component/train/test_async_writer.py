@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from ciuic.ipc.messages import Sender
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.memory_tier import HEADER_BYTES

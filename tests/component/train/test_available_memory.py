@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.memory_estimate import estimate_memory
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import Mark

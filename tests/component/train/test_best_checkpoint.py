@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from tests.component.train.lora_settings import describe_training, write_model
 from tests.support.processes.ranks import Attempt, call, job
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.deepspeed_schema import SPELLINGS
 from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.jobs import MIDDLE, SHORT_RUN, STEPS, training
 from tests.component.train.patches import after_build, with_fp8, with_fp16
 from tests.support.deepspeed_configs import AUTO_STAGE_3, FP8_BLOCK, FP16_BLOCK, SHORT_NAMES

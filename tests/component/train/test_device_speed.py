@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from ciuic.ipc.progress import Phase, ProgressReader
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.ipc.progress import ProgressReader
+from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId
 from tests.component.train.jobs import SHORT_RUN, training
 from tests.support.processes.ranks import job
 

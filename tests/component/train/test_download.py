@@ -12,7 +12,7 @@ from typing import IO
 
 import pytest
 
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic_trainer.pretrained.download_monitor import remove_orphans
 from tests.support.fakes import hub
 

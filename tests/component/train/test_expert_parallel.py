@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.jobs import MIDDLE, SHORT_RUN, STEPS, training
 from tests.component.train.patches import print_experts_held
 from tests.support.processes.ranks import job

@@ -15,10 +15,10 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import ExportDtype, Training
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.manifest import Manifest, RunMetadata
 from ciuic_store.snapshots.shard_format import parse_shard
 from ciuic_trainer.commands.export import list_weights, read_model

@@ -13,8 +13,7 @@ from pathlib import Path
 import pytest
 
 from ciuic.ipc.progress import ProgressReader
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE
+from ciuic.protocol.records import STOPPED_EXIT_CODE, CheckpointId
 from ciuic_trainer.checkpoints.schedule import SaveSchedule, SaveVote
 from tests.support.processes.ranks import Job, job
 from tests.support.workloads.injections import inject_at_steps

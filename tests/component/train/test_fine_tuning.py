@@ -18,11 +18,12 @@ import safetensors.numpy
 from tokenizers import Tokenizer
 
 from ciuic import progress
-from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
+from ciuic.ipc.progress import ProgressReader, ProgressWriter
+from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.defaults import DEFAULTS, Kind
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import CACHE_ENV, StoreConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.commands.export import main as export_checkpoint
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.errors import ConfigurationError

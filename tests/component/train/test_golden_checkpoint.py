@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Owner
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.backends.s3 import S3Store

@@ -12,8 +12,7 @@ import pytest
 
 from ciuic.ipc import messages
 from ciuic.ipc.progress import ProgressReader
-from ciuic_api.wire.lineage import CheckpointId, Skip
-from ciuic_api.wire.messages import Rollback
+from ciuic.protocol.records import CheckpointId, Rollback, Skip
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.data.dataset import Split, TokenSplit
 from ciuic_trainer.data.mixture import Mixture

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.model import Model
-from ciuic_api.wire.lineage import CheckpointId
 from tests.component.train.jobs import SHORT_RUN, training
 from tests.component.train.patches import with_logits_limit, with_varlen_attention
 from tests.support.processes.ranks import call, job

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from safetensors.numpy import load_file, save_file
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.repository import CheckpointRepository

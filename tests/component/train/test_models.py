@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from ciuic.ipc.progress import Phase, ProgressReader
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.ipc.progress import ProgressReader
+from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from tests.component.train.jobs import LIKE_V2_LITE, MIDDLE, SHORT_RUN, STEPS, training
 from tests.component.train.patches import compare_with_pretrained, print_bytes_read

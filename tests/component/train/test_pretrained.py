@@ -14,9 +14,9 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, Qwen2Config
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.commands import export
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export import writer

@@ -14,8 +14,9 @@ from typing import Any
 
 import pytest
 
-from ciuic.ipc.progress import Phase, ProgressReader
+from ciuic.ipc.progress import ProgressReader
 from ciuic.protocol.accelerators import serialize_vendor
+from ciuic.protocol.phases import Phase
 from ciuic_api.spec.job import CustomAccelerator
 from ciuic_api.training import memory_estimate
 from ciuic_api.training.memory_estimate import estimate_memory

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from safetensors.numpy import load_file
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_trainer.commands.export import main as export_checkpoint
 from tests.component.train.jobs import commit_snapshot
 from tests.component.train.lora_settings import LORA, STEPS, describe_training, write_model

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.memory_estimate import USABLE_CPU_FRACTION, estimate_memory
 from ciuic_api.training.spec import MIN_AUTO_SEQUENCE_LENGTH
-from ciuic_api.wire.lineage import CheckpointId
 from tests.support.processes.ranks import job
 
 RANKS = 2

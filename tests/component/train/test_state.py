@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from tests.component.train.jobs import training
 from tests.component.train.patches import with_fp16
 from tests.component.train.state_dump import write_state

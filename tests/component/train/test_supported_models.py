@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from tests.component.train.jobs import commit_snapshot
 from tests.component.train.patches import after_build

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from ciuic.ipc import messages
+from ciuic.protocol.records import STOPPED_EXIT_CODE, CheckpointId
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.learning_rate import compute_learning_rate, compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE, STOPPED_EXIT_CODE
+from ciuic_api.wire.messages import PEER_FAILED_EXIT_CODE
 from ciuic_store.snapshots.memory_tier import HEADER_BYTES
 from ciuic_store.snapshots.shard_format import parse_shard
 from ciuic_trainer.commands.tokenize import Options, tokenize

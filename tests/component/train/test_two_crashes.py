@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_operator.planner.checkpoints.selection import find_complete_snapshots
 from tests.component.train.jobs import SHORT_RUN, training
 from tests.support.builders import quiesced_report

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from tests.component.train.resized_run import EVERY, STEPS, Run, training
 from tests.support.processes.ranks import Attempt, Job, job
 from tools.processes.s3_server import S3Server

@@ -8,9 +8,11 @@ from dataclasses import dataclass, field
 import aiohttp
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic_api.wire import agent_config, messages
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.messages import AgentFailure, AgentState, Directive, GpuFault, Preflight, RankState, Report
+from ciuic_api.wire.messages import AgentFailure, AgentState, Directive, GpuFault, RankState, Report
+from ciuic_api.wire.preflight import Preflight
 
 PERIOD_SECONDS = 0.2
 
@@ -81,7 +83,7 @@ class FakeAgent:
             self.state = AgentState.RUNNING
         if directive.attempt == self.attempt and directive.stop and self.state is AgentState.RUNNING:
             self.state = AgentState.EXITED
-            self.exit_code = messages.STOPPED_EXIT_CODE
+            self.exit_code = STOPPED_EXIT_CODE
 
     async def _run(self) -> None:
         headers = {

@@ -4,7 +4,8 @@ import shlex
 import sys
 from typing import Any
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, Restore
 from tests.support import FAKE_TRAINER, WORKLOADS
 

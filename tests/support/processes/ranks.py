@@ -21,9 +21,9 @@ from typing import Any
 from ciuic.ipc import progress
 from ciuic.ipc.progress import Progress, ProgressReader
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import CACHE_ENV
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.snapshots.memory_tier import SnapshotHeader
 from ciuic_trainer.metrics.log import JSON_LOG_DIR

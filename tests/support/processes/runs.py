@@ -5,9 +5,10 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, Owner, RetentionPolicy, RunState
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import MemoryReader

@@ -8,11 +8,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Digest, Observations, Save, TrainingStage
 from ciuic.ipc.progress import Progress
+from ciuic.protocol.variables import RESUME_ENV
 from tests.support import workloads
 from tests.support.processes.hooked import HookedAttempt
 from tests.support.simulated_gpus.frameworks import Program
@@ -76,7 +76,7 @@ def run_attempt(
     environment = {
         **os.environ,
         **program.variables,
-        records.RESUME_ENV: restored.checkpoint or "" if restored else "",
+        RESUME_ENV: restored.checkpoint or "" if restored else "",
         **(variables or {}),
         "PYTHONPATH": f"{SITE_DIR}:{program.variables['PYTHONPATH']}",
         ATTEMPT_DIR: str(directory),

@@ -13,7 +13,8 @@ import torch
 import torch.distributed
 from torch.utils.data import DataLoader, Dataset
 
-from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.progress import ProgressWriter
+from ciuic.protocol.phases import Phase
 
 HANG_STEP = 25
 HUNG_RANK = 1

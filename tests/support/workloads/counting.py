@@ -11,8 +11,9 @@ import sys
 import time
 
 from ciuic.ipc.messages import CheckpointWritten, Sender
-from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.progress import ProgressWriter
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.phases import Phase
 from ciuic.protocol.records import STOPPED_EXIT_CODE, CheckpointId
 from ciuic_store.snapshots.memory_tier import MemoryTier
 from ciuic_store.snapshots.shard_format import ShardIdentity, build_layout, parse_shard

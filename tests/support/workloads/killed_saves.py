@@ -14,8 +14,8 @@ from safetensors.torch import load_file, save_file
 from ciuic.hook.saves import file_pool, save_requests
 from ciuic.hook.saves.meetings import Meetings
 from ciuic.ipc.save_requests import Orders
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
-from ciuic_api.wire.lineage import CheckpointId
 from tests.support.builders import agent_config
 from tests.support.stored_files import describe_part
 

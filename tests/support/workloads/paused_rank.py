@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.progress import ProgressWriter
+from ciuic.protocol.phases import Phase
 from tests.support.workloads import rank
 
 PAUSE_EVERY_STEPS = 40

@@ -120,8 +120,9 @@ def train(control: str, size_bytes: str = "65536", *, stalls: bool = True) -> No
     The state depends on rank, step and attempt, so restoring the wrong checkpoint is detected.
     """
     from ciuic.ipc.messages import CheckpointWritten, RestoreFailed, Sender
-    from ciuic.ipc.progress import Phase, ProgressWriter
+    from ciuic.ipc.progress import ProgressWriter
     from ciuic.ipc.rank_env import RankEnv
+    from ciuic.protocol.phases import Phase
     from ciuic.protocol.records import CheckpointId, RestoreFailure
     from ciuic_store.snapshots.memory_tier import MemoryTier, ShardCorrupt
 
@@ -192,8 +193,7 @@ def diverge() -> None:
     """Request a rollback that skips the next 16 samples, then exit."""
     from ciuic.ipc.messages import RankWarning, RollbackRequested, Sender
     from ciuic.ipc.rank_env import RankEnv
-    from ciuic_api.wire.lineage import Skip
-    from ciuic_api.wire.messages import Rollback
+    from ciuic.protocol.records import Rollback, Skip
 
     env = RankEnv.from_environ(os.environ)
     sender = Sender(env.messages_socket)
@@ -208,8 +208,7 @@ def report_corruption() -> None:
     """Report a restore failure for a checkpoint that the agent has verified."""
     from ciuic.ipc.messages import RestoreFailed, Sender
     from ciuic.ipc.rank_env import RankEnv
-    from ciuic_api.wire.lineage import CheckpointId
-    from ciuic_api.wire.messages import RestoreFailure
+    from ciuic.protocol.records import CheckpointId, RestoreFailure
 
     env = RankEnv.from_environ(os.environ)
     failure = RestoreFailure(checkpoint=CheckpointId(5, 1), message="it differs from what was saved")
@@ -229,7 +228,7 @@ def log(text: str) -> None:
 def log_and_wait(trigger: str) -> None:
     """Write a checkpoint that cannot be committed, then log a last line and fail when the trigger appears."""
     from ciuic.ipc.rank_env import RankEnv
-    from ciuic_api.wire.lineage import CheckpointId
+    from ciuic.protocol.records import CheckpointId
     from ciuic_store.snapshots.memory_tier import MemoryTier
 
     env = RankEnv.from_environ(os.environ)
@@ -299,8 +298,9 @@ def accept_rendezvous() -> None:
 
 def read(trigger: str) -> None:
     """Load data repeatedly, then complete the first step when the trigger file appears."""
-    from ciuic.ipc.progress import Phase, ProgressWriter
+    from ciuic.ipc.progress import ProgressWriter
     from ciuic.ipc.rank_env import RankEnv
+    from ciuic.protocol.phases import Phase
 
     progress = ProgressWriter(RankEnv.from_environ(os.environ).progress_file, 1)
     progress.enter(Phase.COMPILE)

@@ -7,7 +7,7 @@ import sys
 import time
 from typing import Any
 
-from ciuic.ipc.progress import Phase
+from ciuic.protocol.phases import Phase
 from ciuic_trainer import __main__ as entry
 from ciuic_trainer.checkpoints.manager import CheckpointManager
 from ciuic_trainer.metrics.evaluate import Evaluation

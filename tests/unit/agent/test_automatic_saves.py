@@ -6,13 +6,14 @@ from pathlib import Path
 import pytest
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
+from ciuic.protocol.records import CheckpointId, Finding
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.automatic_saves import space
 from ciuic_agent.automatic_saves.storage import RESTORED_DIR, AutomaticSaveStorage, record_ordered_restart
 from ciuic_agent.host import POD
-from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import Directive, Finding, RetentionPolicy
+from ciuic_api.wire.lineage import Attempt
+from ciuic_api.wire.messages import Directive, RetentionPolicy
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.retention import find_expired
 from tests.support.builders import agent_config

@@ -9,9 +9,10 @@ from unittest.mock import patch
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.saves.plan import open_stored
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_store import chunks
 from ciuic_store.__main__ import main
 from ciuic_store.backends.base import StoreRejectedError, StoreUnreachableError, UploadBody, WriteConflictError

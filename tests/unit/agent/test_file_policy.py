@@ -11,13 +11,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.saves import ownership
 from ciuic_agent.saves.directories import Leftovers, Preparer, describe_leftovers
 from ciuic_agent.saves.disk import Disk, FileRecord, find_state_dir
 from ciuic_agent.saves.file_policy import Action, Evidence, File, Restart, decide, follows_deletion, list_expired_moves
 from ciuic_agent.saves.ownership import LAST_WRITES_NS
 from ciuic_agent.saves.patterns import Declarations
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, PinOrders, RetentionPolicy
 from ciuic_store.parts import FileRole, FileVersion, SaveKind, SaveRecord, read_version
 from tests.support.builders import agent_config

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.peers import handoff
 from ciuic_api.names import SPARE
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Handoff
 from ciuic_store.backends.transfers import TransferCanceledError
 from tools.processes.waiting import eventually

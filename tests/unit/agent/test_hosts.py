@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.records import CheckpointId
 from ciuic.system import cgroup_memory
 from ciuic_agent.automatic_saves.space import Gauge, Medium
 from ciuic_agent.health import resource_pressure
@@ -18,7 +19,6 @@ from ciuic_agent.ranks import group
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.interfaces import AUTO
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE, Directive
 from ciuic_api.wire.preflight import PreflightMode
 from tests.support.builders import agent_config

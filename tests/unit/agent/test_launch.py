@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from ciuic.ipc.progress import Phase, ProgressReader
+from ciuic.ipc.progress import ProgressReader
 from ciuic.ipc.rank_env import RankEnv
-from ciuic.protocol.records import CheckpointId
+from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId, Skip
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_api.wire.agent_config import STORE_KEYS, STORE_KEYS_ENV, StoreConfig
-from ciuic_api.wire.lineage import Skip
 from ciuic_api.wire.messages import Directive
 from ciuic_store.snapshots.memory_tier import MemoryTier, MemoryTierFull
 from tests.support.builders import agent_config

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from ciuic.ipc.checkpoint_directory import Scope, TrainingStage
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.saves import file_policy
 from ciuic_agent.saves.tracker import Access
-from ciuic_api.wire.lineage import CheckpointId
 from tests.support.checkpoint_files import read_tree
 from tests.support.saving_job import SavingJob, list_findings, save_state
 from tools.python_environment import ROOT

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, write_instruction
-from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, Briefing
+from ciuic.ipc.checkpoint_directory import Briefing
+from ciuic.protocol.variables import DIRECTORY_ENV
 
 PRELUDE = """
 import glob, os, shutil

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from ciuic.ipc import phase_durations, progress
-from ciuic.ipc.progress import Phase, ProgressReader, ProgressWriter
+from ciuic.ipc.progress import ProgressReader, ProgressWriter
+from ciuic.protocol.phases import Phase
 from ciuic_agent.ranks.reporting import percentile, summarize_phase_times
 
 Update = Callable[[ProgressWriter], None]

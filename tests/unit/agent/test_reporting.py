@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.ipc import progress
-from ciuic.ipc.progress import Phase, Progress, ProgressReader, ProgressWriter, Source, create
+from ciuic.ipc.progress import Progress, ProgressReader, ProgressWriter, Source, create
+from ciuic.protocol.phases import Phase
 from ciuic_agent.ranks.reporting import StartupState, find_startup_state
 
 

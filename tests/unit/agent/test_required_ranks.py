@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.run_scanner import RunScanner
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_operator.planner.checkpoints.selection import select_checkpoint
 from ciuic_store.__main__ import main
 from ciuic_store.backends.factory import open_store, parse_url

@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints import restorer
 from ciuic_agent.checkpoints.restorer import Restorer
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.base import StoreError, StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.snapshots.memory_tier import MemoryTierFull

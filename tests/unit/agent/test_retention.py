@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.resume_pins import ResumePins
-from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
+from ciuic_api.wire.lineage import Attempt, filter_by_lineage
 from ciuic_api.wire.messages import PinOrders, RetentionPolicy
 from ciuic_store.__main__ import main
 from ciuic_store.backends.base import StoreFullError

@@ -16,7 +16,8 @@ from ciuic.hook.saves import save_requests as protocol
 from ciuic.hook.saves.meetings import Meetings
 from ciuic.hook.saves.rank_local import rank_local_saves
 from ciuic.hook.saves.schedule import MIN_INTERVAL_SECONDS, WARMUP_SAVES, Schedule
-from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Answer, Orders, SaverState, StopSave
+from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Answer, Orders, SaverState
+from ciuic.protocol.records import StopSave
 from tools.processes.waiting import GUARD_SECONDS
 
 STEPS = 12

@@ -15,6 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from ciuic.ipc.checkpoint_directory import BatchDigest, Save, Scope, TrainingStage
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.peers import transfer
 from ciuic_agent.peers.group import PodGroup
@@ -25,7 +26,6 @@ from ciuic_agent.saves.plan import build_plan, open_stored
 from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.rules import Offer, View, divide_files
 from ciuic_agent.saves.tracker import Access
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import RangeReader

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Directive, Restore, Tier
 from ciuic_store.buffer_tier import BufferTier
 from ciuic_store.shards import ShardStream

@@ -6,12 +6,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.snapshots import SnapshotSource
 from ciuic_agent.checkpoints.source import CheckpointSource, SourceDamagedError, Upload, UploadContext
 from ciuic_agent.host import POD
 from ciuic_agent.peers.parts import PartReader
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.backends.transfers import TransferCanceledError

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from ciuic.protocol.records import StopSave
 from ciuic_agent import supervisor
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses
 from ciuic_agent.supervisor import (
@@ -19,7 +20,7 @@ from ciuic_agent.supervisor import (
     SupervisorState,
     Terminate,
 )
-from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive, StopSave
+from ciuic_api.wire.messages import TERMINATED_EXIT_CODE, AgentState, Directive
 
 NEXT = Directive(attempt=2, run=False, slot=0)
 

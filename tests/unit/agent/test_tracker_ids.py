@@ -13,7 +13,8 @@ import pytest
 from ciuic.hook import trackers
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.ipc.rank_env import RUN_ID
-from ciuic_api.wire.lineage import Attempt, CheckpointId, derive_run_id, select_run_id
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import Attempt, derive_run_id, select_run_id
 
 StartAttempt = Callable[..., Callable[..., Any]]
 

@@ -9,7 +9,8 @@ import pytest
 from ciuic.hook.checkpoints import CheckpointEvents
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
-from ciuic.ipc.checkpoint_directory import DIRECTORY_ENV, Briefing, Observations, Scope
+from ciuic.ipc.checkpoint_directory import Briefing, Observations, Scope
+from ciuic.protocol.variables import DIRECTORY_ENV
 from ciuic_agent.ranks.unprotected_saves import MOVE_SECONDS, UnprotectedSaves
 
 torch = pytest.importorskip("torch")

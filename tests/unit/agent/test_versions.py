@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store import results
 from ciuic_store.__main__ import main
 from ciuic_store.backends.base import StoreFullError

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.parts import FileChangedError, FileEntry, FileVersion

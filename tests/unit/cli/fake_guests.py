@@ -14,10 +14,10 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.command_state import CommandState, write_state
 from ciuic_api import names
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, CheckpointUse, Directive, Owner, Report
 from ciuic_cli.local import runner as runner_module
 from ciuic_cli.local.manifest import LocalJob

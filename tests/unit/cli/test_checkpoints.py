@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import yaml
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.names import ANNOTATION_AGENT_IMAGE, ANNOTATION_TRAINER_IMAGE
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.base import StoreFullError
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.repository import CheckpointRepository

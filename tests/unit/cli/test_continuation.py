@@ -6,7 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository

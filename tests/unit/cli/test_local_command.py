@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace as replace_fields
 
-from ciuic.ipc.save_requests import StopSave
+from ciuic.protocol.records import StopSave
 from ciuic_agent.command_state import CommandState
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import CheckpointUse, ScriptCheckpoint

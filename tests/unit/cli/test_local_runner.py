@@ -19,11 +19,11 @@ import psutil
 import pytest
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId
 from ciuic_agent.command_state import CommandState
 from ciuic_api import names
 from ciuic_api.status.job import State
 from ciuic_api.wire import agent_config
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, Owner, RankState, RunState, ScriptCheckpoint, StoreState
 from ciuic_cli.local import runner as runner_module
 from ciuic_cli.local.continuation import CHECKSUM_FIELD

@@ -6,9 +6,10 @@ import zlib
 import msgspec
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Owner
 from ciuic_store.manifest import DamagedCheckpointError, RunMetadata, convert_strictly, read_manifest
 from ciuic_store.snapshots.shard_format import parse_shard

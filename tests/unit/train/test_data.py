@@ -11,7 +11,8 @@ import pytest
 from tokenizers import Tokenizer
 
 from ciuic.ipc import progress
-from ciuic.ipc.progress import Phase, ProgressWriter
+from ciuic.ipc.progress import ProgressWriter
+from ciuic.protocol.phases import Phase
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.data.dataset import (
     DTYPE,

@@ -7,8 +7,8 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from ciuic.protocol.records import Skip
 from ciuic_api.training.spec import Guards
-from ciuic_api.wire.lineage import Skip
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.optim.guards import (

@@ -5,7 +5,7 @@ import itertools
 import numpy as np
 import pytest
 
-from ciuic_api.wire.lineage import CheckpointId
+from ciuic.protocol.records import CheckpointId
 from ciuic_store.snapshots.resharding import PARTITIONED, build_header, plan_reshard
 from ciuic_store.snapshots.shard_format import ParsedShard, ShardHeader, ShardIdentity, parse_header, parse_shard
 from tests.support.shards import BIAS, PADDING, shard

@@ -28,8 +28,8 @@ import torch.distributed
 from ciuic import progress
 from ciuic.hook.saves.file_pool import read_chunks
 from ciuic.ipc.messages import CheckpointWritten, RestoreFailed, Sender
-from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.phases import Phase
 from ciuic.protocol.records import CheckpointId, RestoreFailure
 from ciuic_store.backends.base import StoreError
 from ciuic_store.manifest import DamagedCheckpointError

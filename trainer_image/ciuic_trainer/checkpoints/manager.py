@@ -16,8 +16,8 @@ from ciuic.ipc.attempt_directory import read_instruction
 from ciuic.ipc.messages import RankWarning, Sender
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.ipc.save_requests import Orders
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.spec import Training
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.manifest import DamagedCheckpointError, RunMetadata
 from ciuic_store.selection import ExportError
 from ciuic_trainer.checkpoints.async_writer import SnapshotWriter

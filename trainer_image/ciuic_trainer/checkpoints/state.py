@@ -5,8 +5,8 @@ from typing import Literal
 import msgspec
 
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.compatibility import describe_key_difference
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.manifest import RunMetadata, Stored, convert_strictly
 from ciuic_store.snapshots.shard_format import ShardCursor, ShardHeader
 from ciuic_trainer.checkpoints.async_writer import open_restored_shard

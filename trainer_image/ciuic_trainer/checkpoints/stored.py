@@ -9,8 +9,8 @@ import torch.distributed
 
 from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.spec import RUN_SCHEME
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import FEW_THREADS, RangeReader
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, read_best_checkpoint

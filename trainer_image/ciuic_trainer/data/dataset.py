@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ciuic import progress
-from ciuic.ipc.progress import Phase
+from ciuic.protocol.phases import Phase
 from ciuic_api.training.spec import OverlongRecords
 from ciuic_trainer.errors import ConfigurationError
 

@@ -6,7 +6,7 @@ from functools import partial
 import torch
 from safetensors.torch import save_file
 
-from ciuic_api.training.spec import ExportDtype, Lora
+from ciuic_api.training.spec import EXPORT_PROVENANCE, ExportDtype, Lora
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.parts import find_decoder_linear_layers
 from ciuic_trainer.model.quantized import round_to_nf4
@@ -17,7 +17,7 @@ from ciuic_trainer.storage import Folder
 
 from .description import DTYPES, Description, encode_json
 from .source_tensors import Weight
-from .writer import PROVENANCE, remove_model, write_file
+from .writer import remove_model, write_file
 
 
 def _pair_adapters(weights: Sequence[Weight]) -> dict[str, tuple[Weight, Weight]]:
@@ -96,7 +96,7 @@ def write_adapters(
     }
     remove_model(folder, keep_weights=False)
     provenance = {**provenance, "quantize": lora.quantize}  # `chat` loads the model as it was trained.
-    for name, content in (description.files | {PROVENANCE: encode_json(provenance)}).items():
+    for name, content in (description.files | {EXPORT_PROVENANCE: encode_json(provenance)}).items():
         write_file(folder, name, content)
     folder.write(ADAPTER_FILE, partial(save_file, tensors, metadata={"format": "pt"}))
     revision = str(provenance["revision"])

@@ -13,7 +13,7 @@ import torch.distributed
 
 from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
-from ciuic_api.training.spec import EXPORT_DIRECTORY, RUN_SCHEME, Export, ExportFormat, Training
+from ciuic_api.training.spec import EXPORT_DIRECTORY, EXPORT_PROVENANCE, RUN_SCHEME, Export, ExportFormat, Training
 from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.checkpoints.snapshot import compute_state_digests, get_persistent_buffers
 from ciuic_trainer.engine.adapter import Engine, full_shape, partition_size
@@ -29,7 +29,7 @@ from ciuic_trainer.storage import Folder, open_folder
 from .adapters import merge_adapters, write_adapters
 from .description import Description, describe_model, encode_json, require_dtype
 from .source_tensors import Weight
-from .writer import PROVENANCE, Team, read_exporting_job, write_file, write_model
+from .writer import Team, read_exporting_job, write_file, write_model
 
 FIELD = "training.export.path"
 GATHER_ELEMENTS = 2**25
@@ -123,9 +123,9 @@ class CompletionExport:
     def _claim(self, folder: Folder, path: str) -> None:
         names = [name for name in folder.list_files() if not name.startswith(".")]
         # The export inside a run passes to the job that continues that run.
-        is_inherited = path.startswith(RUN_SCHEME) and PROVENANCE in names
+        is_inherited = path.startswith(RUN_SCHEME) and EXPORT_PROVENANCE in names
         if not names:
-            write_file(folder, PROVENANCE, encode_json({"job": self._env.job}))
+            write_file(folder, EXPORT_PROVENANCE, encode_json({"job": self._env.job}))
         elif not is_inherited and read_exporting_job(folder) != self._env.job:
             raise ConfigurationError(
                 f"{FIELD}: {path} has files that this job did not export, such as {names[0]}; choose an empty location"

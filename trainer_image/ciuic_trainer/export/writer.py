@@ -34,8 +34,6 @@ from .description import Description, encode_json
 from .source_tensors import Entry, Tensors, Weight, list_entries
 
 MAX_FILE_BYTES = 5 * 10**9
-PROVENANCE = EXPORT_PROVENANCE
-"""This file records the job, step and pretrained model of an export."""
 
 
 @dataclass(frozen=True)
@@ -126,9 +124,9 @@ def _prepare_folder(folder: Folder, description: Description, provenance: dict[s
     previous.pop("nonce", None)
     kept = remove_model(folder, keep_weights="digest" in provenance and previous == provenance)
     nonce = uuid.uuid4().hex
-    write_file(folder, PROVENANCE, encode_json(provenance | {"nonce": nonce}))
+    write_file(folder, EXPORT_PROVENANCE, encode_json(provenance | {"nonce": nonce}))
     for name, content in description.files.items():
-        if name != PROVENANCE:
+        if name != EXPORT_PROVENANCE:
             write_file(folder, name, content)
     return kept, nonce
 
@@ -179,6 +177,6 @@ def read_exporting_job(folder: Folder) -> object:
 
 def _read_provenance(folder: Folder) -> dict[str, Any]:
     with suppress(ValueError, TypeError):
-        if PROVENANCE in folder.list_files():
-            return dict(json.loads(folder.read([PROVENANCE])[0]))
+        if EXPORT_PROVENANCE in folder.list_files():
+            return dict(json.loads(folder.read([EXPORT_PROVENANCE])[0]))
     return {}

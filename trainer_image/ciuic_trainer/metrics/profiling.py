@@ -11,8 +11,8 @@ from torch.profiler import profile
 
 from ciuic import progress
 from ciuic.ipc.messages import ProfileWritten, Sender
-from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.phases import Phase
 from ciuic_api.training.spec import Profile
 from ciuic_trainer.engine.device import Device
 

@@ -20,10 +20,9 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from ciuic.protocol.records import Rollback, Skip
 from ciuic_api.training.defaults import SPIKE_SIGMA
 from ciuic_api.training.spec import Guards
-from ciuic_api.wire.lineage import Skip
-from ciuic_api.wire.messages import Rollback
 
 RECENT_STEPS = 128
 SKIPS_ALLOWED = 2

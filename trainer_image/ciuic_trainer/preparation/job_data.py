@@ -25,8 +25,8 @@ import torch.distributed
 from tokenizers import Tokenizer
 
 from ciuic import progress
-from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import RankEnv
+from ciuic.protocol.phases import Phase
 from ciuic_api.pod_log import DETAIL_PREFIX
 from ciuic_api.training.spec import RAW_DATA_FIELDS, RUN_SCHEME, SAMPLE_DATA_PATH, OnInvalid, Source, Training
 from ciuic_api.wire.messages import WarningReason

@@ -8,12 +8,13 @@ snapshot.
 
 import math
 
+from ciuic.protocol.records import Finding, StopSave
 from ciuic_api.plurals import format_count
 from ciuic_api.status.job import INACTIVE_STATES, RECENT_FAILURES, TERMINAL, JobStatus, State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveOutcome, SaveRequest, SaveStatus
 from ciuic_api.status.waits import StopCause
-from ciuic_api.wire.messages import Finding, Report, SaveReport, StopSave
+from ciuic_api.wire.messages import Report, SaveReport
 from ciuic_operator.model.status import seconds_since, timestamp, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.pods.sizing import termination_grace_seconds

@@ -24,11 +24,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from ciuic.protocol.records import Finding, StateVerdict
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.problems import REMEDY_MAX
 from ciuic_api.status.resume import CAUSE_MAX, CONTINUED, HISTORY_CAUSE_MAX, ResumeOutcome, ResumeResult, ResumeStatus
-from ciuic_api.wire.messages import Finding, ResumeEvidence, StateVerdict
+from ciuic_api.wire.messages import ResumeEvidence
 from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan, find_general_remedy
 from ciuic_operator.model.status import (
     find_warning,

@@ -13,9 +13,10 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
+from ciuic_api.wire.lineage import Attempt, filter_by_lineage, find_fork_steps, is_on_lineage
 from ciuic_api.wire.messages import Report, RunState, StoreState, Tier
 from ciuic_operator.model.status import join_sentences
 from ciuic_operator.model.world import get_run

@@ -10,11 +10,12 @@ An upload is requested as soon as a pod is at risk, even before a stop is record
 import enum
 from collections.abc import Collection, Mapping
 
+from ciuic.protocol.records import CheckpointId, StopSave
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import Escalation
-from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
-from ciuic_api.wire.messages import AgentState, Handoff, Report, StopSave, Tier
+from ciuic_api.wire.lineage import filter_by_lineage
+from ciuic_api.wire.messages import AgentState, Handoff, Report, Tier
 from ciuic_operator.model.status import find_warning, get_lineage_tip, is_blocked, is_overdue, seconds_since
 from ciuic_operator.model.world import Job, Pod, World, get_run
 from ciuic_operator.watchdog.faults import describe_unusable_pod

@@ -3,12 +3,13 @@ ranks."""
 
 import zlib
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.names import MAX_JOB_NAME, default_run
 from ciuic_api.reasons import Reason, suggest_run_choices
 from ciuic_api.status.job import MAX_LINEAGE_LINKS, JobStatus, State
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
-from ciuic_api.wire.lineage import MAX_SKIPS, Attempt, CheckpointId, collect_skips_since, select_run_id, trace_lineage
+from ciuic_api.wire.lineage import MAX_SKIPS, Attempt, collect_skips_since, select_run_id, trace_lineage
 from ciuic_api.wire.messages import RANKS_REMAIN, AgentState, Owner, Preparation, Report, RunState, StoreState
 from ciuic_operator.model.plan import (
     KEEP,

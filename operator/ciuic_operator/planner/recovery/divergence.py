@@ -8,13 +8,12 @@
 
 from dataclasses import replace
 
-from ciuic.protocol.records import Divergence, merge_divergences
+from ciuic.protocol.records import CheckpointId, Divergence, Rollback, merge_divergences
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector, DivergenceAction
 from ciuic_api.status.job import JobStatus, PendingRollback
-from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage
-from ciuic_api.wire.messages import Rollback
+from ciuic_api.wire.lineage import filter_by_lineage
 from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan
 from ciuic_operator.model.status import find_warning, list_failures_since_start, update_status
 from ciuic_operator.model.world import World, get_counting_origin, get_run

@@ -9,10 +9,11 @@ docs/design/recovery.md.
 from dataclasses import replace
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import DrainedPod, StopCause, WaitKind
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE, AgentState
+from ciuic_api.wire.messages import AgentState
 from ciuic_operator.model.plan import DeletePod, Plan, build_problem, make_plan, make_wait_plan
 from ciuic_operator.model.status import seconds_since
 from ciuic_operator.model.world import Pod, World

@@ -18,13 +18,13 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import OUTPUT_DIRECTORY_IN_USE, RESTART_REQUESTED_BY_RANK, Scope
 from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.job import JobStatus, RecoveryAction, State
 from ciuic_api.status.waits import StopCause
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, MISSING_COMMAND, USAGE_ERROR, Tier
 from ciuic_operator.model.plan import Plan, fail_job, find_general_remedy, keep_state, make_plan, next_attempt
 from ciuic_operator.model.status import (

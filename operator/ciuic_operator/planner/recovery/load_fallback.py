@@ -6,10 +6,10 @@ the loads that an adapter injects keep failing, the job abandons all checkpoints
 starts as it would by itself. Neither affects the checkpoints that the job saves later.
 """
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, ObservedCheckpoint, Quarantined
 from ciuic_api.status.resume import ResumeOutcome
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import PinOrders
 from ciuic_operator.model.plan import KEEP, Detection, Notice
 from ciuic_operator.model.status import find_warning, join_sentences, update_status

@@ -7,13 +7,14 @@ not fit in the pods' grace period; the steps that a drain has lost for that reas
 import zlib
 from dataclasses import replace
 
+from ciuic.protocol.records import Finding
 from ciuic_api.names import WORKSPACE_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, DrainDeadline, JobStatus, State
 from ciuic_api.status.problems import MAX_FINDINGS, NO_OUTPUTS
 from ciuic_api.status.waits import WaitKind
-from ciuic_api.wire.messages import CheckpointUse, Finding
+from ciuic_api.wire.messages import CheckpointUse
 from ciuic_operator.model.plan import KEEP, Detection, EmitEvent, Notice, Plan
 from ciuic_operator.model.status import find_warning, is_overdue, join_sentences, update_last_failure, update_status
 from ciuic_operator.model.world import World

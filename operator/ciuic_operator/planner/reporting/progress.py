@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import replace
 
 from ciuic.protocol.named_values import is_valid_name
-from ciuic.protocol.records import AutomaticResume, merge_adapter_uses
+from ciuic.protocol.records import AutomaticResume, CheckpointId, merge_adapter_uses
 from ciuic.protocol.variables import DIRECTORY_ENV, build_resume_variables
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.resume_args import build_resume_args
@@ -26,7 +26,7 @@ from ciuic_api.status.job import (
 from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import COMMAND_MAX, RestartPreview, ResumeOutcome
 from ciuic_api.training.snapshot_layout import MAX_SAVE_INTERVAL_SECONDS
-from ciuic_api.wire.lineage import CheckpointId, filter_by_lineage, is_on_lineage
+from ciuic_api.wire.lineage import filter_by_lineage, is_on_lineage
 from ciuic_api.wire.messages import Metrics, Report, Tier
 from ciuic_operator.model.phase_timeouts import (
     hash_timing_fields,

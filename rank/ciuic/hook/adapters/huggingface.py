@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.ipc.checkpoint_directory import Scope
-from ciuic.ipc.progress import Phase
+from ciuic.protocol.phases import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ciuic.ipc.checkpoint_directory import Scope, mask_timestamps
-from ciuic.ipc.progress import Phase
+from ciuic.protocol.phases import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats

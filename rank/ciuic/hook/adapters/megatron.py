@@ -47,7 +47,7 @@ from typing import Any
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir
 from ciuic.ipc.checkpoint_directory import Scope
-from ciuic.ipc.progress import Phase
+from ciuic.protocol.phases import Phase
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats

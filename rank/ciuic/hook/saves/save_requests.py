@@ -37,10 +37,10 @@ from typing import Any, NamedTuple
 from ciuic.ipc import processes
 from ciuic.ipc import save_requests as records
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir, read_instruction
-from ciuic.ipc.progress import Phase
 from ciuic.ipc.rank_env import ATTEMPT
-from ciuic.ipc.save_requests import Answer, AutomaticSave, Orders, SaverState, StopSave
-from ciuic.protocol.records import CheckpointId, Finding
+from ciuic.ipc.save_requests import Answer, AutomaticSave, Orders, SaverState
+from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId, Finding, StopSave
 
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats

@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace as changed
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason, Severity
 from ciuic_api.status.goodput import Goodput, ProgressMark
 from ciuic_api.status.job import Failure, RestartCounts, SlowRank
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     AgentState,
     Diagnostics,

@@ -1,7 +1,8 @@
 """Tests which checkpoints belong to a run's lineage after restarts, rollbacks and fresh starts."""
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.status.job import MAX_LINEAGE_LINKS
-from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage, find_fork_steps, is_on_lineage
+from ciuic_api.wire.lineage import Attempt, filter_by_lineage, find_fork_steps, is_on_lineage
 from ciuic_operator.model.status import append_lineage_link
 from ciuic_operator.planner.checkpoints.selection import merge_attempts
 from tests.support.builders import checkpoint, committed, run_state, status

@@ -3,10 +3,10 @@
 import pytest
 from pydantic import ValidationError
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.records import decode_data, encode_data
 from ciuic_api.status.job import ExcludedNode, ExclusionReason, Failure, JobStatus
 from ciuic_api.stored_status import MAX_DECODED_BYTES, PUBLISHED_FAILURES, pack_status, unpack_status
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_operator.controller.stored_fields import read_status
 from tools.crd import custom_resource_definition
 

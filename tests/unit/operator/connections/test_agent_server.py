@@ -13,8 +13,8 @@ import aiohttp
 import pytest
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId, Rollback
 from ciuic_api.wire import messages, pacing
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, Directive, LogObservation, Metrics, RankState, Report
 from ciuic_operator.connections.agent_server import certificates, server
 from ciuic_operator.connections.agent_server.auth import Claim, Peer, Refused
@@ -380,7 +380,7 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
     [
         {"diagnostics": messages.Diagnostics(attempt=1)},
         {"gpu_faults": (messages.GpuFault(gpu=0, xid=79),)},
-        {"rollback": messages.Rollback(message="The loss diverged.")},
+        {"rollback": Rollback(message="The loss diverged.")},
         {"terminating": True},
     ],
 )

@@ -7,9 +7,9 @@ from typing import Any
 from msgspec import structs
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.resume import ResumeOutcome
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     AgentState,
     CheckpointUse,

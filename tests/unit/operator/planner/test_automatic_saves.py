@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import RestoreFailure, StopSave
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, PendingRollback
-from ciuic_api.wire.messages import Listener, Report, RestoreFailure, SaveReport, StopSave
+from ciuic_api.wire.messages import Listener, Report, SaveReport
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.planner.checkpoints.requests import estimate_failure_interval_seconds

@@ -5,9 +5,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from ciuic.protocol.records import Finding
 from ciuic_api.spec.alerts import AlertRoute
 from ciuic_api.status.job import State
-from ciuic_api.wire.messages import CheckpointUse, Finding, RankState, SaveReport
+from ciuic_api.wire.messages import CheckpointUse, RankState, SaveReport
 from ciuic_operator import planner
 from ciuic_operator.model.status import find_warning
 from ciuic_operator.outputs.alerts.triggers import detect_alerts

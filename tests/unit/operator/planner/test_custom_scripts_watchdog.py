@@ -7,11 +7,10 @@ from typing import Any
 import pytest
 
 from ciuic.protocol.phases import Phase
-from ciuic.protocol.records import AdapterState, AdapterUse
+from ciuic.protocol.records import AdapterState, AdapterUse, CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import JobStatus
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import Diagnostics, PhaseTime, RankState, Stack
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import find_warning, update_status

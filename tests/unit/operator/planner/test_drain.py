@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import STOPPED_EXIT_CODE as STOPPED
 from ciuic_api.names import SPARE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE as STOPPED
 from ciuic_api.wire.messages import Metrics, RankState, Report, UploadState
 from ciuic_operator import planner
 from ciuic_operator.model.plan import CreatePod, DeletePod

@@ -8,7 +8,8 @@ from msgspec.structs import replace as replace_struct
 from ciuic_agent.ranks.exit_cause import describe_failure
 from ciuic_api.spec.watchdog import Watchdog
 from ciuic_api.status.job import Failure
-from ciuic_api.wire.messages import GpuUsage, Preflight, Report
+from ciuic_api.wire.messages import GpuUsage, Report
+from ciuic_api.wire.preflight import Preflight
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from tests.support.builders import (

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import SIGNATURES
 from ciuic_api.status.job import MAX_FAILURE_HISTORY, PendingRollback
 from ciuic_api.status.resume import ResumeOutcome, ResumeStatus
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE, CheckpointUse, ResumeEvidence, ScriptCheckpoint
 from ciuic_operator import planner
 from ciuic_operator.model.plan import StopPod

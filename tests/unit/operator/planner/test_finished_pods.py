@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import JobStatus, State
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import (
     AGENT_RESTARTED,
     AgentFailure,

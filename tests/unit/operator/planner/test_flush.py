@@ -6,14 +6,15 @@ from typing import Any
 import pytest
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId, RestoreFailure, Rollback
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import (
     ExcludedNode,
     ExclusionReason,
     ObservedCheckpoint,
 )
-from ciuic_api.wire.lineage import Attempt, CheckpointId
-from ciuic_api.wire.messages import GpuFault, RankState, Report, RestoreFailure, Rollback, Tier, UploadState
+from ciuic_api.wire.lineage import Attempt
+from ciuic_api.wire.messages import GpuFault, RankState, Report, Tier, UploadState
 from ciuic_operator import planner
 from ciuic_operator.model.plan import DeleteJob, Plan
 from ciuic_operator.model.world import Node, World

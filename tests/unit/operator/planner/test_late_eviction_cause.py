@@ -3,9 +3,10 @@
 from dataclasses import replace
 from datetime import timedelta
 
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
+from ciuic_api.wire.messages import Report
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import Pod

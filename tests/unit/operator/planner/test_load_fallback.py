@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from ciuic.protocol.records import StateVerdict
+from ciuic.protocol.records import RestoreFailure, StateVerdict
 from ciuic_api.reasons import Reason
-from ciuic_api.wire.messages import CheckpointUse, RestoreFailure, ResumeEvidence, StoreState
+from ciuic_api.wire.messages import CheckpointUse, ResumeEvidence, StoreState
 from tests.support.builders import checkpoint
 from tests.support.failing_job import BARE_SCRIPT, SCRIPT, SLOTS, FailingJob
 

@@ -6,11 +6,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace as replace_fields
 
-from ciuic.protocol.records import ShellEffect
+from ciuic.protocol.records import CheckpointId, ShellEffect
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.job import State
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import AgentState, CheckpointUse, ScriptCheckpoint
 from ciuic_operator.model.status import find_warning, update_status
 from ciuic_operator.model.world import LocalCommand

@@ -5,12 +5,13 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.restart_request import RestartOptions
 from ciuic_api.status.job import JobStatus, Quarantined
 from ciuic_api.status.resume import RestartPreview
 from ciuic_api.status.waits import StopCause
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import CheckpointUse, Report, ScriptCheckpoint
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan

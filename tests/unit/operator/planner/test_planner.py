@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
-from ciuic_api.wire.lineage import Attempt, CheckpointId, filter_by_lineage
+from ciuic_api.wire.lineage import Attempt, filter_by_lineage
 from ciuic_operator import planner
 from ciuic_operator.model.world import World
 from ciuic_operator.outputs.alerts.triggers import detect_alerts

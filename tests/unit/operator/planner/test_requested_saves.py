@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId, Finding, StopSave
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.status.saves import SaveOutcome
-from ciuic_api.wire.lineage import CheckpointId
-from ciuic_api.wire.messages import AgentFailure, Directive, Finding, Metrics, Report, SaveReport, StopSave, UploadState
+from ciuic_api.wire.messages import AgentFailure, Directive, Metrics, Report, SaveReport, UploadState
 from ciuic_operator import planner
 from ciuic_operator.planner.stop import STOP_TIMEOUT_SECONDS
 from tests.support.builders import NOW, PODS, exited_report, job, quiesced_report, status, training_report, world

@@ -3,15 +3,12 @@
 import pytest
 from msgspec import structs
 
+from ciuic.protocol.records import Finding, StateVerdict
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.status.job import State
 from ciuic_api.status.resume import CONTINUED, ResumeOutcome, ResumeStatus
-from ciuic_api.wire.messages import (
-    CheckpointUse,
-    Finding,
-    StateVerdict,
-)
+from ciuic_api.wire.messages import CheckpointUse
 from ciuic_operator import planner
 from ciuic_operator.outputs.alerts.render import render_alert
 from tests.support.builders import (

@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId, Skip
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Quarantined
-from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
+from ciuic_api.wire.lineage import Attempt
 from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from tests.support.builders import (

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, ResumeEvidence, ScriptCheckpoint
 from tests.support.failing_job import SCRIPT, FailingJob
 

@@ -4,10 +4,11 @@ from typing import Any
 
 import pytest
 
+from ciuic.protocol.records import CheckpointId, Rollback, Skip
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ObservedCheckpoint, PendingRollback
-from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
-from ciuic_api.wire.messages import Rollback, Tier, UploadState
+from ciuic_api.wire.lineage import Attempt
+from ciuic_api.wire.messages import Tier, UploadState
 from ciuic_operator import planner
 from ciuic_operator.model.phase_timeouts import hash_timing_fields
 from ciuic_operator.model.plan import CreatePod, DeletePod, StopPod

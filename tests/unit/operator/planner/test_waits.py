@@ -5,10 +5,10 @@ from datetime import timedelta
 
 import pytest
 
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.status.waits import Escalation, StopCause, WaitKind
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE
 from ciuic_operator import planner
 from ciuic_operator.model.plan import DeletePod, Plan
 from ciuic_operator.model.status import find_warning, is_blocked

@@ -2,10 +2,11 @@
 
 from typing import Any
 
+from ciuic.protocol.records import STOPPED_EXIT_CODE
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import CapacityWait, JobStatus, Release
 from ciuic_api.status.waits import StopCause
-from ciuic_api.wire.messages import STOPPED_EXIT_CODE, Report
+from ciuic_api.wire.messages import Report
 from ciuic_operator.model.plan import PromoteSpare
 from ciuic_operator.model.world import Pod, World
 from tests.support.builders import (

@@ -1,9 +1,10 @@
 """Planner test cases for divergence and rollback."""
 
+from ciuic.protocol.records import CheckpointId, Rollback, Skip
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import Failure, PendingRollback
-from ciuic_api.wire.lineage import Attempt, CheckpointId, Skip
-from ciuic_api.wire.messages import Report, Rollback
+from ciuic_api.wire.lineage import Attempt
+from ciuic_api.wire.messages import Report
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import World
 from tests.support.builders import (

@@ -7,10 +7,11 @@ from typing import Any
 from msgspec.structs import replace as changed
 
 from ciuic.protocol.phases import Phase
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.restart_request import RestartOptions
 from ciuic_api.status.job import Failure, Quarantined, RestartCounts
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import LogObservation, PeerHealth, Report, Tier
 from ciuic_api.wire.preflight import PreflightProblem
 from ciuic_operator.model.plan import CreatePod, DeletePod, EmitEvent, Plan

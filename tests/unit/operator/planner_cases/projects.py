@@ -2,10 +2,11 @@
 
 from typing import Any
 
+from ciuic.protocol.records import Finding
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.status.waits import WaitKind
-from ciuic_api.wire.messages import AgentState, Finding, Preparation
+from ciuic_api.wire.messages import AgentState, Preparation
 from ciuic_operator.model.world import World
 from tests.support.builders import PODS, job, quiesced_report, report, status, world
 from tests.unit.operator.planner_cases.fixtures import Case

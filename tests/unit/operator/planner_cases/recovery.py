@@ -1,8 +1,9 @@
 """Planner test cases for preparing a restart and selecting its checkpoint."""
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import ExcludedNode, ExclusionReason, Repair, RepairAction
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import RANKS_REMAIN
 from ciuic_operator.model.plan import DeletePod, EmitEvent
 from ciuic_operator.model.world import World

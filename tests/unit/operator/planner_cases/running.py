@@ -2,9 +2,9 @@
 
 from msgspec import structs
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
 from ciuic_api.status.resume import ResumeStatus
-from ciuic_api.wire.lineage import CheckpointId
 from ciuic_api.wire.messages import CheckpointUse, LoadFailure, ResumeEvidence, Transport, TransportUse
 from ciuic_operator.model import goodput
 from ciuic_operator.model.world import Node

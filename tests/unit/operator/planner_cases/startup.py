@@ -2,8 +2,9 @@
 
 from dataclasses import replace
 
+from ciuic.protocol.records import CheckpointId
 from ciuic_api.reasons import Reason
-from ciuic_api.wire.lineage import Attempt, CheckpointId
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import UploadState
 from ciuic_api.wire.preflight import PreflightProblem
 from tests.support.builders import (
