@@ -72,7 +72,12 @@ SUITES = {
     SLOW: Suite(
         description="Component tests with real processes, and the main promises with real pods",
         needs="Linux. It skips the tests that need root or g++ if it lacks them",
-        paths=("tests/e2e", "tests/component", "tests/unit/agent/test_preflight.py", "tests/unit/tools/test_host.py"),
+        paths=(
+            "tests/e2e",
+            "tests/component",
+            "tests/unit/agent/preflight/test_preflight.py",
+            "tests/unit/tools/test_host.py",
+        ),
         uses_cluster=True,
         is_parallel=True,
         environment={"GUARD_SECONDS": "300"},

@@ -5,7 +5,7 @@ import msgspec
 from ciuic_api.wire.messages import Stack
 from tests.support import ROOT
 
-DIRECTORY = ROOT / "tests/unit/operator/recorded"
+DIRECTORY = ROOT / "tests/unit/operator/watchdog/recorded"
 
 
 class Hang(msgspec.Struct, frozen=True):

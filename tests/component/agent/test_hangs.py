@@ -3,7 +3,7 @@
 They cover Gloo, and PyTorch's NCCL process groups with a fake GPU and NCCL library (`nccl_without_gpu.c`).
 
 The suite `components` has more cases. With GOLDEN=write, each case
-records them for `tests/unit/operator/test_hang_attribution.py`.
+records them for `tests/unit/operator/watchdog/test_hang_attribution.py`.
 """
 
 import os

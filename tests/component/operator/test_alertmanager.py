@@ -14,7 +14,7 @@ from ciuic_operator.outputs.alerts.sender import AlertSender
 from ciuic_operator.outputs.metrics import Metrics
 from tests.support.fakes.chat_server import ChatServer, chat_server_in_thread
 from tests.support.processes.prometheus import run_alertmanager
-from tests.unit.operator.alerts.samples import COMPLETE, FAILED, RESTARTING
+from tests.unit.operator.outputs.alerts.samples import COMPLETE, FAILED, RESTARTING
 from tools.processes.waiting import eventually
 
 

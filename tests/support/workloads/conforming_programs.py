@@ -3,8 +3,6 @@
 The argument names the adapter.
 """
 
-# mypy: ignore-errors
-
 import os
 import sys
 from collections.abc import Callable

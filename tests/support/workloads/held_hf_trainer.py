@@ -3,8 +3,6 @@
 Usage: `held_hf_trainer.py OUTPUT LOSSES HELD_STEP`. The first attempt waits forever before that step.
 """
 
-# mypy: ignore-errors
-
 import os
 import sys
 import threading

@@ -4,8 +4,6 @@ Usage: `resuming_trainers.py CASE...`. For each case, rank 0 prints the steps fr
 limitation.
 """
 
-# mypy: ignore-errors
-
 import dataclasses
 import importlib
 import json

@@ -32,7 +32,7 @@ from deepseekjob.manifests import validation as job_files
 from tests.component.operator.job_bodies import body
 from tests.support.builders import PATH, PLATFORM, world
 from tests.support.schema_strategies import TEXT, Json, from_pod_type, from_schema, some_fields
-from tests.unit.operator.alerts.samples import build_request, make_message
+from tests.unit.operator.outputs.alerts.samples import build_request, make_message
 from tests.unit.operator.planner_cases.catalog import CASES
 from tests.unit.operator.planner_cases.fixtures import HEALTHY
 from tools.crd import model_schema

@@ -1,7 +1,5 @@
 """Lets Megatron-Bridge run without Transformer Engine, which most of its models and recipes import."""
 
-# mypy: ignore-errors
-
 import importlib.util
 import sys
 from unittest.mock import MagicMock

@@ -1,7 +1,5 @@
 """Lets Megatron run on Python 3.11, and resume without Transformer Engine or Apex."""
 
-# mypy: ignore-errors
-
 import typing
 
 import torch

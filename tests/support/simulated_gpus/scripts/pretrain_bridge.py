@@ -3,8 +3,6 @@
 Arguments such as `train.train_iters=6` change its configuration.
 """
 
-# mypy: ignore-errors
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """A Megatron entry script like the `pretrain_gpt.py` of its repository, which the wheel does not have."""
 
-# mypy: ignore-errors
-
 from functools import partial
 
 import megatron_workarounds  # noqa: F401 - it must come before Megatron

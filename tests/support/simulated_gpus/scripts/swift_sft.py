@@ -4,8 +4,6 @@ The loop, the optimizer, and the code that saves and loads are those of ms-swift
 the package mcore-bridge, the model, the data and the argument parser are imitated.
 """
 
-# mypy: ignore-errors
-
 import dataclasses
 import os
 import sys

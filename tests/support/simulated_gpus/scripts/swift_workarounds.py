@@ -1,8 +1,6 @@
 """Lets the Megatron trainer of ms-swift be imported without Transformer Engine, by imitating the package
 mcore-bridge."""
 
-# mypy: ignore-errors
-
 import sys
 from unittest.mock import MagicMock
 

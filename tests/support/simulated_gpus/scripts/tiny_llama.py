@@ -1,7 +1,5 @@
 """A torchtitan configuration for `--module tiny_llama --config tiny_llama`."""
 
-# mypy: ignore-errors
-
 import os
 
 from torchtitan.components.checkpointer.dcp import CheckpointManager

@@ -26,7 +26,7 @@ from ciuic_operator.outputs.alerts.sender import AlertSender
 from ciuic_operator.outputs.metrics import Metrics
 from tests.support import builders
 from tests.support.fakes.chat_server import ChatServer, Reply, chat_server
-from tests.unit.operator.alerts.samples import FAILED, NOW, RECOVERED, RESTARTING, WAITING
+from tests.unit.operator.outputs.alerts.samples import FAILED, NOW, RECOVERED, RESTARTING, WAITING
 from tools.processes.waiting import eventually
 
 KEY = "0a1b2c3d-4e5f-6a7b"

@@ -12,7 +12,7 @@ from ciuic_operator.model.plan import Plan
 from ciuic_operator.planner import plan
 from tests.support.builders import PODS, job, training_report, world
 from tests.unit.operator.planner.worlds import FAST_STEPS, diagnostics_requested
-from tests.unit.operator.straggler_scenario import Scenario, make_report
+from tests.unit.operator.watchdog.straggler_scenario import Scenario, make_report
 
 IDLE = GpuUsage(busy_percent=0, idle_seconds=9000)
 BUSY = GpuUsage(busy_percent=100, busy_seconds=9000)

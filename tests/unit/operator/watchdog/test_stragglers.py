@@ -12,7 +12,7 @@ from ciuic_operator.model.plan import CreatePod, EmitEvent
 from ciuic_operator.planner.placement.node_exclusion import exclude_node
 from ciuic_operator.watchdog.stragglers import DETECTION_RATIO, RECOVERY_RATIO, SUSTAINED_SECONDS
 from tests.support.builders import PODS, job, status, training_report, world
-from tests.unit.operator.straggler_scenario import Scenario, make_report
+from tests.unit.operator.watchdog.straggler_scenario import Scenario, make_report
 
 
 def test_sustained_straggler_is_reported_once() -> None:

@@ -1,6 +1,6 @@
 """Tests for rank pod manifests and pod template merging.
 
-To update the golden files, run `GOLDEN=write python -m pytest tests/unit/operator/test_pod_builder.py`.
+To update the golden files, run `GOLDEN=write python -m pytest tests/unit/operator/pods/test_pod_builder.py`.
 """
 
 import json

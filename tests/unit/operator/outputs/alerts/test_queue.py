@@ -14,7 +14,7 @@ from ciuic_operator.outputs.alerts.queue import (
     Batch,
     Entry,
 )
-from tests.unit.operator.alerts.samples import FAILED, RECOVERED, RESTARTING, WAITING
+from tests.unit.operator.outputs.alerts.samples import FAILED, RECOVERED, RESTARTING, WAITING
 
 
 def get_attempts(batch: Batch) -> list[int]:

@@ -204,7 +204,7 @@ def test_claim_is_listed_once(data: Data) -> None:
 
 
 def test_dry_run_previews_only_data_on_this_machine(data: Data) -> None:
-    job = yaml.safe_load((Path(__file__).parents[3] / "deploy/examples/tiny.yaml").read_text())
+    job = yaml.safe_load((Path(__file__).parents[5] / "deploy/examples/tiny.yaml").read_text())
     modules = Mock()
     data.monkeypatch.setattr(preview, "subprocess", modules)
     data.monkeypatch.setattr(preview, "has_trainer", modules.util.find_spec)
@@ -227,7 +227,7 @@ def test_dry_run_previews_only_data_on_this_machine(data: Data) -> None:
 
 
 def test_validation_file_keeps_its_place_in_the_directory_of_the_data(data: Data) -> None:
-    job = yaml.safe_load((Path(__file__).parents[3] / "deploy/examples/fine-tune.yaml").read_text())
+    job = yaml.safe_load((Path(__file__).parents[5] / "deploy/examples/fine-tune.yaml").read_text())
     job["spec"]["training"] |= {"data": {"path": "./raw"}, "eval": {"path": "./raw/dev/a.jsonl"}}
     write_files(data.root, {"job.yaml": yaml.safe_dump(job), "raw/train.jsonl": "{}", "raw/dev/a.jsonl": "{}"})
     spec = data.plan("-f job.yaml")["spec"]
@@ -236,7 +236,7 @@ def test_validation_file_keeps_its_place_in_the_directory_of_the_data(data: Data
 
 
 def test_fine_tuning_job_names_local_files(data: Data) -> None:
-    job = yaml.safe_load((Path(__file__).parents[3] / "deploy/examples/fine-tune.yaml").read_text())
+    job = yaml.safe_load((Path(__file__).parents[5] / "deploy/examples/fine-tune.yaml").read_text())
     job["spec"]["training"]["data"] |= {"path": "chat.jsonl", "chatTemplate": "chat.jinja"}
     job["spec"]["training"]["eval"] = {"path": "owner/name"}
     write_files(data.root / "jobs", {"job.yaml": yaml.safe_dump(job), "chat.jsonl": "{}", "chat.jinja": "{{ x }}"})

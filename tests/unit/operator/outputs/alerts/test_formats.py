@@ -1,6 +1,6 @@
 """Tests for alert formats: golden files, size limits, escaping, signatures and response handling.
 
-Update the golden files with `GOLDEN=write python -m pytest tests/unit/operator/alerts/test_formats.py`.
+Update the golden files with `GOLDEN=write python -m pytest tests/unit/operator/outputs/alerts/test_formats.py`.
 """
 
 import base64
@@ -28,7 +28,7 @@ from ciuic_operator.outputs.alerts.formats.truncation import escape_markdown, tr
 from ciuic_operator.outputs.alerts.model import Message
 from ciuic_operator.outputs.alerts.redaction import Secrets, redact, validate_secrets
 from ciuic_operator.outputs.alerts.render import render_alert
-from tests.unit.operator.alerts.samples import (
+from tests.unit.operator.outputs.alerts.samples import (
     COMPLETE,
     FAILED,
     HOSTILE_TEXT,
