@@ -1,0 +1,69 @@
+"""The local runs that earlier commits have written. tests/golden/README.md describes them."""
+
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support import ROOT
+
+COMMITS = ("1429caf1", "b5948e6b")
+COMMANDS = {
+    "finetune": ("finetune", "model", "data.jsonl"),
+    "adapter": ("finetune", "model", "count.jsonl", "--lr", "0.02"),
+    "job-file": ("run", "-f", "job.yaml"),
+    "mixture": ("run", "-f", "job.yaml"),
+    "script": ("run", "--name", "script", "--", "python", "train.py"),
+}
+"""The arguments of `deepseekjob` that have started each kind of run. All but `adapter` were stopped with Ctrl+C."""
+
+
+def unpack(commit: str, archive: str, directory: Path) -> Path:
+    """Unpack an archive of a commit into a new directory, and return that."""
+    directory.mkdir(parents=True)
+    # The module `tarfile` would round the times, by which the agent recognizes the files of a save.
+    file = ROOT / "tests/golden" / commit / f"{archive}.tar.gz"
+    subprocess.run(["tar", "-xzpf", file, "--no-same-owner", "-C", directory], check=True)
+    return directory
+
+
+@dataclass(frozen=True)
+class GoldenRun:
+    commit: str
+    kind: str
+    name: str
+    saved_step: int
+    last_step: int
+
+    def __str__(self) -> str:
+        return f"{self.commit}-{self.kind}"
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        return COMMANDS[self.kind]
+
+    def unpack(self, parent: Path) -> Path:
+        """Return a new project directory with the run's inputs and `deepseekjob-runs`. It counts as moved there."""
+        return unpack(self.commit, self.kind, parent / "project")
+
+
+RUNS = (
+    GoldenRun("1429caf1", "finetune", "model-8e7b8b", saved_step=2, last_step=144),
+    GoldenRun("1429caf1", "adapter", "model-8c221d", saved_step=87, last_step=87),
+    GoldenRun("1429caf1", "job-file", "job-file", saved_step=3, last_step=114),
+    GoldenRun("1429caf1", "mixture", "mixture", saved_step=3, last_step=114),
+    GoldenRun("1429caf1", "script", "script", saved_step=7, last_step=40),
+    GoldenRun("b5948e6b", "finetune", "model-9d84ea", saved_step=2, last_step=150),
+    GoldenRun("b5948e6b", "adapter", "model-595134", saved_step=90, last_step=90),
+    GoldenRun("b5948e6b", "job-file", "job-file", saved_step=4, last_step=114),
+    GoldenRun("b5948e6b", "mixture", "mixture", saved_step=3, last_step=114),
+    GoldenRun("b5948e6b", "script", "script", saved_step=7, last_step=40),
+)
+
+
+def select_runs(*kinds: str) -> list[GoldenRun]:
+    """Return the runs of these kinds, from both commits."""
+    return [run for run in RUNS if run.kind in kinds]
+
+
+def get_run(commit: str, kind: str) -> GoldenRun:
+    return next(run for run in select_runs(kind) if run.commit == commit)
