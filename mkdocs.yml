@@ -36,10 +36,27 @@ validation:
 nav:
   - Home: index.md
   - Tutorial: quick-start.md
-  - Run the operator:
-      - Install: guides/install.md
-      - First day on GPUs: guides/first-day-on-gpus.md
-      - Upgrade: guides/upgrade.md
+  - Guides:
+      - Run the operator:
+          - Install: guides/install.md
+          - First day on GPUs: guides/first-day-on-gpus.md
+          - Upgrade: guides/upgrade.md
+      - Run jobs:
+          - Recipes for DeepSeek models: guides/recipes.md
+          - Use the tricks from the articles: guides/articles.md
+          - Manage jobs and get results: guides/manage-jobs.md
+          - Troubleshooting: guides/diagnose.md
+      - Your own script:
+          - Protect your own script: guides/own-script.md
+          - Run a directory: guides/run.md
+          - Bring an image and data: guides/images-and-data.md
+          - Start jobs from Python: guides/python.md
+          - Megatron: guides/megatron.md
+          - Ray and verl: guides/ray.md
+      - One machine:
+          - Fine-tune a model: guides/fine-tune.md
+          - Train on one machine: guides/one-machine.md
+  - Topics:
       - Running the cluster:
           - cluster/operations.md
           - cluster/storage.md
@@ -50,18 +67,12 @@ nav:
           - cluster/monitoring.md
           - cluster/alerts.md
           - Security: source/SECURITY.md
-  - Run jobs:
-      - Recipes for DeepSeek models: guides/recipes.md
-      - Use the tricks from the articles: guides/articles.md
-      - Manage jobs and get results: guides/manage-jobs.md
-      - Find out why a job failed or is slow: guides/diagnose.md
       - Running jobs:
           - jobs/recovery.md
           - jobs/scheduling.md
           - jobs/updating-jobs.md
           - jobs/managing-checkpoints.md
           - jobs/dashboard.md
-          - jobs/troubleshooting.md
       - The built-in trainer:
           - trainer/training.md
           - trainer/data.md
@@ -69,25 +80,14 @@ nav:
           - trainer/deepspeed.md
           - trainer/elastic.md
           - trainer/image.md
-  - Your own script:
-      - Protect your own script: guides/own-script.md
-      - Run a directory: guides/run.md
-      - Bring an image and data: guides/images-and-data.md
-      - Start jobs from Python: guides/python.md
-      - Megatron: guides/megatron.md
-      - Ray and verl: guides/ray.md
       - How a script is protected:
           - scripts/compatibility.md
           - scripts/checkpoints.md
-          - scripts/saves.md
           - scripts/heartbeats.md
           - scripts/launchers.md
           - scripts/startup-hook.md
           - scripts/warm-restarts.md
           - scripts/adapters.md
-  - One machine:
-      - Fine-tune a model: guides/fine-tune.md
-      - Train on one machine: guides/one-machine.md
   - Reference:
       - API: reference/api.md
       - Command line: reference/cli.md
@@ -110,7 +110,6 @@ nav:
       - design/recovery.md
       - design/checkpoints.md
       - design/scripts.md
-      - design/saves.md
       - design/trainer.md
       - design/placement.md
       - design/local-runs.md

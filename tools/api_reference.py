@@ -316,8 +316,18 @@ def _render_table(head: tuple[str, ...], rows: Any) -> str:
 
 
 def signatures_markdown() -> str:
-    """Return the table of known errors."""
-    rows = ["", "| Signature | Symptom | Scope | Cause | Remedy |", "| --- | --- | --- | --- | --- |"]
+    """Return the section on known errors, which follows the reasons."""
+    rows = [
+        "",
+        "## Known errors",
+        "",
+        "The operator recognizes these errors. The scope is the smallest thing that must be replaced or corrected.",
+        "For your own errors, use [exit-code rules](../jobs/recovery.md#exit-code-rules) or",
+        "[log rules](../scripts/heartbeats.md#monitor-log-output).",
+        "",
+        "| Signature | Symptom | Scope | Cause | Remedy |",
+        "| --- | --- | --- | --- | --- |",
+    ]
     for entry in SIGNATURES:
         xids = f"XID {', '.join(map(str, entry.xids))}" if entry.xids else None
         symptom = "; ".join(filter(None, (entry.symptom, xids))) or "The GPU probe fails"

@@ -4,7 +4,6 @@ charts/deepseekjob/templates/crd.yaml   the CustomResourceDefinitions
 charts/deepseekjob/files/*.json         the Grafana dashboard
 api/ciuic_api/spec/pod/fields.py   the pod fields that a podTemplate can set
 docs/reference/api.md, docs/reference/reasons.md            the reference documentation
-docs/jobs/troubleshooting.md                 the table of known errors
 docs/**/guides/recipes.md               the table of memory estimates
 docs/reference/cli.md                             the reference of the kubectl plugin
 docs/reference/python-api.md                      the reference of the Python client, the API for scripts and adapters
@@ -56,10 +55,8 @@ GRAFANA_DASHBOARD = "files/grafana-dashboard.json"
 INSTALL = ROOT / "deploy/install.yaml"
 POD_FIELDS = ROOT / "api/ciuic_api/spec/pod/fields.py"
 DASHBOARD_REASONS = "cli/ciuic_cli/dashboard/static/reasons.json"
-TROUBLESHOOTING = ROOT / "docs/jobs/troubleshooting.md"
 RECIPES = ROOT / "docs/guides/recipes.md"
 CHINESE_RECIPES = ROOT / "docs/zh/guides/recipes.md"
-TABLE_MARK = "<!-- `make gen` writes the rest of this page from api/ciuic_api/signatures.py. -->\n"
 NAMESPACE = "deepseekjob-system"
 
 CRD_HEAD = """\
@@ -139,8 +136,7 @@ def outputs(helm: str | None) -> dict[Path, str]:
         ROOT / "docs/reference/api.md": api_markdown(),
         ROOT / "docs/reference/cli.md": render_cli_reference(),
         ROOT / "docs/reference/python-api.md": render_python_reference(),
-        ROOT / "docs/reference/reasons.md": reasons_markdown(),
-        TROUBLESHOOTING: TROUBLESHOOTING.read_text().partition(TABLE_MARK)[0] + TABLE_MARK + signatures_markdown(),
+        ROOT / "docs/reference/reasons.md": reasons_markdown() + signatures_markdown(),
         RECIPES: update_table(RECIPES, is_chinese=False),
         CHINESE_RECIPES: update_table(CHINESE_RECIPES, is_chinese=True),
         ROOT / "docs/images/learning-rate.svg": learning_rate_svg(),

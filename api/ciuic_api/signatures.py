@@ -6,7 +6,7 @@ know. The scopes Container and Node identify broken hardware, which a job repair
 explain and locate an error.
 
 To add a signature, define it in this module and run `make gen`. The first one that matches a text wins, so specific
-errors come before the general ones that wrap them. The built-in log rules and the table in docs/jobs/troubleshooting.md
+errors come before the general ones that wrap them. The built-in log rules and the table in docs/reference/reasons.md
 are derived from here.
 """
 

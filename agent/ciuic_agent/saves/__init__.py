@@ -1,4 +1,4 @@
-"""Protects what a script writes to its directories. docs/design/saves.md explains the rules on one page.
+"""Protects what a script writes to its directories. docs/design/checkpoints.md explains the rules.
 
 A save is declared by an adapter, a marker or `checkpoint.pattern`. Otherwise the directory is mirrored. `source.py` is
 the entry point, and a save passes through the other modules in this order:

@@ -142,7 +142,7 @@ class Failure(Problem):
     output: Annotated[str, Truncated(MESSAGE_MAX), OMIT_IF_EMPTY] = ""
     """The whole error and the lines before it, as the rank has printed them. Only the newest failure has it."""
     signature: str | None = None
-    """The name of the known error, which docs/jobs/troubleshooting.md explains. Absent if the error is not a known
+    """The name of the known error, which docs/reference/reasons.md explains. Absent if the error is not a known
     one."""
     is_verified: Annotated[bool, OMIT_IF_EMPTY] = False
     """Whether the GPU driver or the GPU probe has confirmed the error. Otherwise it is known only from the ranks."""
