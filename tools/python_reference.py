@@ -28,7 +28,8 @@ HEAD = """\
 Python](../guides/python.md) |
 | [`ciuic.progress`](#ciuicprogress) | Report steps and metrics from a training script. | \
 [Heartbeats](../scripts/heartbeats.md) |
-| [`ciuic.saves`](#ciuicsaves) | Let a plain training loop save on request. | [Saves](../scripts/checkpoints.md#requested-and-automatic-saves) |
+| [`ciuic.saves`](#ciuicsaves) | Let a plain training loop save on request. | \
+[Saves](../scripts/checkpoints.md#save-on-request-in-your-own-loop) |
 | [`ciuic.adapters`](#ciuicadapters) | Support another training framework. | [Adapters](../scripts/adapters.md) |
 
 Names that are not on this page are internal, and can change in any release."""

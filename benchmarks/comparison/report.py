@@ -1,4 +1,4 @@
-"""Turns the recorded runs into the tables of docs/measurements/comparison.md and of the READMEs, and into the chart."""
+"""Turns the recorded runs into the tables of docs/measurements/comparison.md, and into the chart."""
 
 import re
 
@@ -27,24 +27,7 @@ HEADER = (
     "Goodput, a fault per hour",
     "A fault per day",
 )
-CHINESE_HEADER = (
-    "各运行一次",
-    "无故障时的开销",
-    "崩溃",
-    "卡死",
-    "节点失联",
-    "节点排空",
-    "有效训练时间占比，每小时一次故障",
-    "每天一次故障",
-)
 CHART_DESCRIPTION = "Steps over time. Each fault is a level line, and repeated steps are a drop."
-CHINESE_CHART_DESCRIPTION = "训练步数随时间的变化。水平线段是故障，下降是重复训练的步。"
-CHINESE_TITLES = {
-    "deepseekjob": "DeepSeekJob，两个标签",
-    "torchrun": "JobSet 中的 torchrun",
-    "deepseekjob-tuned": "DeepSeekJob，调优后",
-    "torchrun-tuned": "JobSet 中的 torchrun，调优后",
-}
 
 
 def format_percent(fraction: float) -> str:
@@ -64,15 +47,15 @@ def list_cells(costs: Costs) -> list[str]:
     ]
 
 
-def render_costs(results: Results, schedule: Schedule, *, is_chinese: bool = False) -> str:
+def render_costs(results: Results, schedule: Schedule) -> str:
     """Return the main table, with the rows that have been measured."""
-    lines = []
-    for pair in PAIRS:
-        for row in (pair.ours, pair.peer):
-            if costs := compute_costs(results, pair, row, schedule):
-                title = CHINESE_TITLES[row.name] if is_chinese else row.title
-                lines.append([title, *list_cells(costs)])
-    return render_table(CHINESE_HEADER if is_chinese else HEADER, lines)
+    lines = [
+        [row.title, *list_cells(costs)]
+        for pair in PAIRS
+        for row in (pair.ours, pair.peer)
+        if (costs := compute_costs(results, pair, row, schedule))
+    ]
+    return render_table(HEADER, lines)
 
 
 def render_targets(results: Results, schedule: Schedule) -> str:
@@ -108,14 +91,6 @@ def render_repeated_steps(results: Results, schedule: Schedule) -> str:
                 counts = count_repeated_steps(run, schedule)
                 lines.append([row.title, *(str(counts[fault]) for fault in Fault)])
     return render_table(("Repeated steps", *(fault.capitalize() for fault in Fault)), lines)
-
-
-def render_summary(results: Results, *, is_chinese: bool = False) -> str:
-    """Return the table and the chart for a README, which shows either all rows or none."""
-    if list_unmeasured_rows(results, FULL):
-        return "对比尚未测量完成。" if is_chinese else "The comparison is not completely measured yet."
-    description = CHINESE_CHART_DESCRIPTION if is_chinese else CHART_DESCRIPTION
-    return f"{render_costs(results, FULL, is_chinese=is_chinese)}\n\n![{description}](docs/images/comparison.svg)"
 
 
 def list_unmeasured_rows(results: Results, schedule: Schedule) -> list[str]:
@@ -174,8 +149,6 @@ def render_pages(results: Results) -> dict[str, str]:
     page = "docs/measurements/comparison.md"
     return {
         page: fill_blocks(page, comparison=render_measurements(results, FULL), estimate=render_estimate(read_rates())),
-        "README.md": fill_blocks("README.md", comparison=render_summary(results)),
-        "README.zh-CN.md": fill_blocks("README.zh-CN.md", comparison=render_summary(results, is_chinese=True)),
         "docs/images/comparison.svg": render_chart(results, FULL),
     }
 

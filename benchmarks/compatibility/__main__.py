@@ -12,7 +12,6 @@ import os
 import pkgutil
 import shutil
 import tempfile
-from datetime import UTC, datetime
 from importlib import metadata
 from pathlib import Path
 
@@ -50,7 +49,6 @@ def write_row(framework: Framework, program: Program, results: list[str]) -> Non
         *results,
         *["not run"] * (len(columns) + 1 - len(results)),
         framework.imitated,
-        f"{datetime.now(UTC):%Y-%m-%d}",
     ]
     lines = PAGE.read_text().splitlines()
     header = next(number for number, line in enumerate(lines) if f"| {' | '.join(columns)} |" in line)

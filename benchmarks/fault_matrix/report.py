@@ -49,16 +49,16 @@ def render_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str
     return "\n".join(f"| {' | '.join(map(str, line))} |" for line in lines)
 
 
-def list_results(record: Record) -> Iterator[tuple[Case | Outage, list[Injection], str]]:
-    """Yield each fault that has been injected, its injections and their commit."""
+def list_results(record: Record) -> Iterator[tuple[Case | Outage, list[Injection]]]:
+    """Yield each fault that has been injected, and its injections."""
     for case in ALL:
         if results := record.get(case.name):
-            yield case, [Injection(**injection) for injection in results["injections"]], results["commit"]
+            yield case, [Injection(**injection) for injection in results["injections"]]
 
 
 def render_times(record: Record) -> str:
     rows = []
-    for case, samples, _ in list_results(record):
+    for case, samples in list_results(record):
         if isinstance(case, Case) and is_restarted(case) and len(samples) >= MIN_TIMED_INJECTIONS:
             detection = format_times([injection.detected for injection in samples])
             restart = format_times([injection.running for injection in samples])
@@ -69,7 +69,7 @@ def render_times(record: Record) -> str:
 
 def render_outcomes(record: Record) -> str:
     rows = []
-    for case, samples, commit in list_results(record):
+    for case, samples in list_results(record):
         attribution = ""
         if samples[0].target is not None:
             attribution = f"{sum(injection.blamed == injection.target for injection in samples)} of {len(samples)}"
@@ -82,11 +82,10 @@ def render_outcomes(record: Record) -> str:
             ", ".join(sorted({injection.tier.lower() for injection in samples})),
             max(injection.lost_steps for injection in samples),
             sum(injection.wrong for injection in samples),
-            commit,
         )
         rows.append(cells)
     header = ("fault", "n", "correct attribution", "reason", "action", "restored from", "max lost steps")
-    return render_table((*header, "wrong actions", "commit"), rows)
+    return render_table((*header, "wrong actions"), rows)
 
 
 def is_restarted(case: Case | Outage) -> bool:
@@ -125,12 +124,18 @@ def p95(samples: list[float]) -> float:
     return sorted(samples)[math.ceil(0.95 * len(samples)) - 1]
 
 
+def render_origins(record: Record) -> str:
+    """Return a table that says at which commit and on which machine each fault was measured."""
+    faults: dict[tuple[str, str, str], list[str]] = {}
+    for name, results in record.items():
+        faults.setdefault((results["commit"], results["date"], results["machine"]), []).append(f"`{name}`")
+    most = max(faults.values(), key=len)
+    rows = [(", ".join(names), *origin) for origin, names in faults.items() if names is not most]
+    rows += [("all others" if rows else "all", *origin) for origin, names in faults.items() if names is most]
+    return render_table(("faults", "commit", "date", "machine"), rows)
+
+
 def report(record: Record) -> str:
-    provenance = {
-        results["commit"]: f"- {results['commit']} on {results['date']}: {results['machine']}"
-        for results in record.values()
-    }
-    commits = "\n".join(provenance.values())
     return f"""# Fault injection results
 
 `make bench NAME=failures` injects each fault into a running job of the built-in trainer. `CLASSES` selects faults, and
@@ -153,8 +158,8 @@ The targets for the p95 are a detection within 3 s for a crash and 35 s for a ha
 within 10 s. After a killed rank, the target for the p50 of the next step is 3 s from memory and 5 s from S3.
 
 A single-pod job has no peer to detect a lost node, so it waits about 6 minutes for Kubernetes. The target for hangs
-does not apply to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is set. Those stalls count
-as hangs after 10 minutes at the earliest. See [the design](../design/fault-detection.md#hangs).
+does not apply to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is set. Those have
+[other limits](../scripts/heartbeats.md#hang-limits).
 
 ## Outcomes
 
@@ -176,7 +181,5 @@ computation.
 - `gpu-access`, `fabric-manager` and `nccl-network` run real PyTorch with CUDA and NCCL calls on
   [simulated GPUs](../design/tools-and-tests.md#simulated-gpus).
 
-The results were measured at:
-
-{commits}
+{render_origins(record)}
 """

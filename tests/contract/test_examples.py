@@ -91,10 +91,10 @@ def test_recipe_fits_the_node_that_it_states(recipe: Recipe) -> None:
 
 
 @pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md"])
-def test_readme_is_short_and_its_job_is_the_first_recipe(page: str) -> None:
+def test_readme_is_short_and_its_job_is_the_example(page: str) -> None:
     text = (ROOT / page).read_text()
     (job,) = re.findall(r"^apiVersion:.*?(?=^```)", text, re.MULTILINE | re.DOTALL)
-    assert yaml.safe_load(job) == RECIPES[0].read_job() and len(text.splitlines()) <= 150
+    assert yaml.safe_load(job) == dict(JOBS)["first-job.yaml"] and len(text.splitlines()) <= 150
 
 
 def test_recipes_are_estimated_with_the_published_parameter_counts() -> None:

@@ -121,7 +121,7 @@ def test_rebuild_reaches_new_jobs_and_leaves_old_ones(
 
 
 def shrink_to_cpus(job: dict[str, Any]) -> dict[str, Any]:
-    """Keep the labels and the ZeRO-3 settings of the README's job, with a tiny model on four CPU ranks."""
+    """Keep the labels and the ZeRO-3 settings of the README's larger job, with a tiny model on four CPU ranks."""
     training = job["spec"]["training"]
     del training["model"], training["data"], job["spec"]["network"]["rdma"]
     training |= {"steps": 10**6, "checkpointEverySteps": 5, "accumulation": {"steps": 1}}

@@ -61,7 +61,6 @@ def test_report_shows_where_we_lose() -> None:
 def test_row_without_both_runs_has_no_figures() -> None:
     results = Results(runs=simulate_pair(10).runs[:-1])
     assert DEFAULT.ours.title not in report.render_costs(results, FULL)
-    assert "|" not in report.render_summary(results)
     assert f"Not measured: {DEFAULT.ours.title}; {TUNED.ours.title}" in report.render_measurements(results, FULL)
 
 
