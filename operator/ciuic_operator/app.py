@@ -1,9 +1,16 @@
-"""This module creates the operator's components and connects them to each other without starting them."""
+"""Creates the operator's components and connects them to each other. `process` starts them.
+
+Watches fill the caches, and agents report to the agent server. Both wake the reconciler, which observes a job, plans,
+executes the plan and passes the result to the outputs.
+
+The components call each other in a circle, so an earlier one gets a callback that looks up the later one. No callback
+runs before the components are started.
+"""
 
 import functools
 import time
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -54,278 +61,328 @@ from ciuic_operator.pods.builder import build_rank_pod
 from . import planner
 
 
-@dataclass(frozen=True, kw_only=True)
 class Components:
+    """The components of one term as the leader."""
+
+    watches: list[Watch[Any]]
+    collector: PodCollector
+    recorder: Recorder
+    verdicts: VerdictPublisher
+    events: EventRecorder
+    alerts: AlertDispatcher
     agent_server: AgentServer
     reconciler: Reconciler
     intake: JobIntake
     resync: Resync
-    collector: PodCollector
-    alerts: AlertDispatcher
-    events: EventRecorder
-    recorder: Recorder
-    verdicts: VerdictPublisher
-    watches: list[Watch[Any]]
-    list_pods: Callable[[], list[PodRecord]]
-    """Returns the pods whose agents connect to this operator."""
-    list_active_jobs: Callable[[], set[JobKey]]
-    """Returns the jobs that have unfinished pods."""
-    checks: dict[str, Check]
-    """The liveness probe runs these checks, keyed by name."""
 
+    _jobs: JobCache
+    _pods: ObjectCache[PodRecord]
+    _nodes: ObjectCache[NodeRecord]
+    _ascend_devices: ObjectCache[AscendRecord]
+    _node_health: NodeHealth
+    _pod_watches: dict[str, Watch[PodRecord]]
+    _node_watch: Watch[NodeRecord]
+    _authenticator: Authenticator
+    _creation_errors: CreationErrors
+    _groups: GroupController
+    _observer: Observer
+    _executor: Executor
 
-def build_components(
-    config: Settings,
-    kube: Kube,
-    is_leader: Callable[[], bool],
-    metrics: Metrics,
-    cluster: str,
-    rotator: CertificateRotator,
-) -> Components:
-    """Create and connect all components.
+    def __init__(
+        self,
+        config: Settings,
+        kube: Kube,
+        is_leader: Callable[[], bool],
+        metrics: Metrics,
+        cluster: str,
+        rotator: CertificateRotator,
+    ) -> None:
+        """Create and connect all components, without starting them."""
+        self._config = config
+        self._kube = kube
+        self._metrics = metrics
+        self._rotator = rotator
+        self._platform = Platform(server_url=config.agent_server_url, cluster=cluster, chaos=config.chaos_allowed)
+        self._now = SteadyClock()
+        self._limits = TenantLimits(metrics.record_cpu_delay)
 
-    Callbacks refer to components created later, because dependencies are circular.
-    """
+        self._create_caches()
+        self._create_watches()
+        self._create_pod_collector()
+        self._create_outputs()
+        self._create_agent_server(is_leader)
+        self._create_observer_and_executor()
+        self._create_reconciler()
+        self._register_metrics()
 
-    platform = Platform(server_url=config.agent_server_url, cluster=cluster, chaos=config.chaos_allowed)
-    now = SteadyClock()
+    def list_pods(self) -> list[PodRecord]:
+        """Return the pods whose agents connect to this operator."""
+        return [
+            record
+            for record in self._pods
+            if record.pod.server_identity == self._platform.server_url and self._jobs.is_managed(record)
+        ]
 
-    # ---- The caches. A change wakes the reconcile loops of the jobs that it concerns.
+    def list_active_jobs(self) -> set[JobKey]:
+        """Return the jobs that have unfinished pods."""
+        return {
+            JobKey(record.namespace, record.job, record.owner, "0")
+            for record in self._pods
+            if not record.pod.has_terminated and self._jobs.has_job(record.namespace, record.owner)
+        }
 
-    def pod_changed(before: PodRecord | None, after: PodRecord | None) -> None:
+    def build_liveness_checks(self) -> dict[str, Check]:
+        """Return the checks for the liveness probe, keyed by name."""
+        pod_watches = self._pod_watches.values()
+        return {
+            "watch of pods": make_progress_check(lambda: max(watch.stuck_seconds() for watch in pod_watches)),
+            "watch of nodes": make_progress_check(self._node_watch.stuck_seconds),
+            "watch of jobs": make_progress_check(self.resync.stuck_seconds),
+            "loops": self._check_reconcile_loops,
+        }
+
+    # ---- The steps, in their order.
+
+    def _create_caches(self) -> None:
+        """Create the caches. A change in one wakes the reconcile loops of the jobs that it concerns."""
+        config = self._config
+        self._jobs = JobCache(default_image=config.trainer_image, agent_image=config.agent_image)
+        self._pods = ObjectCache(
+            POD_INDEXES,
+            self._on_pod_changed,
+            is_owned=lambda pod: self._jobs.has_job(pod.namespace, pod.owner),
+            merge=lambda before, record: replace_start_time(before, record, self._now()),
+        )
+        self._nodes = ObjectCache({"name": lambda record: record.node.name}, self._on_node_changed)
+        self._ascend_devices = ObjectCache({"node": lambda record: record.node}, self._on_ascend_devices_changed)
+        self._node_health = NodeHealth(
+            self._nodes, self._ascend_devices, config.node_signals, config.max_flagged_percent
+        )
+
+    def _create_watches(self) -> None:
+        """Create the watches that fill the caches of pods, nodes and Ascend devices."""
+        kube, signals = self._kube, self._config.node_signals
+        self._pod_watches = {
+            namespace: _build_pod_watch(kube, namespace, self._pods, self._jobs) for namespace in kube.namespaces
+        }
+        self._node_watch = _build_watch(kube, "nodes", NODES, self._nodes, functools.partial(parse_node, table=signals))
+        self.watches = [*self._pod_watches.values(), self._node_watch]
+        if signals.uses(Source.ASCEND):
+            parse = functools.partial(parse_ascend_devices, table=signals)
+            watch = _build_watch(kube, "Ascend devices", CONFIG_MAPS, self._ascend_devices, parse, ASCEND_NAMESPACE)
+            self.watches.append(watch)
+
+    def _create_pod_collector(self) -> None:
+        self.collector = PodCollector(
+            find_pod=self._pods.get,
+            is_node_lost=lambda name: any(record.node.unreachable for record in self._nodes.by_index("name", name)),
+            delete_pod=self._kube.delete_pod,
+            server_identity=self._platform.server_url,
+        )
+
+    def _create_outputs(self) -> None:
+        """Create the outputs besides the status: records, verdicts on nodes, events and alerts."""
+        config, kube = self._config, self._kube
+        self.recorder = Recorder(kube, lambda uid: self.agent_server.agents(uid), self._now)
+        self.verdicts = VerdictPublisher(
+            kube, config.verdict_policy, lambda name: bool(self._nodes.by_index("name", name)), self._now
+        )
+        self.events = EventRecorder(kube.create_event, system_time)
+        senders = [
+            AlertSender(receiver, Path(config.alerts_dir, receiver.name), self._metrics, system_time)
+            for receiver in config.receivers
+        ]
+        self.alerts = AlertDispatcher(senders, system_time)
+
+    def _create_agent_server(self, is_leader: Callable[[], bool]) -> None:
+        """Create the server that the agents report to, which admits only the current pods of a job."""
+        self._authenticator = Authenticator(
+            review=self._kube.review_token,
+            find_pod=self._pods.get,
+            find_job=self._jobs.find_job,
+            slot_pods=lambda job, slot: self._pods.by_index("slot", (job.namespace, job.name, slot)),
+        )
+        self.agent_server = AgentServer(
+            limits=self._limits,
+            on_drop=functools.partial(self._metrics.record_drop, "agents"),
+            admit=self._authenticator.admit,
+            check=self._authenticator.check,
+            is_leader=is_leader,
+            on_change=lambda uid, urgent: self.reconciler.wake(uid, urgent),
+            on_rejection=self._metrics.record_rejection,
+            on_metrics=self.recorder.add_metrics,
+            on_exit=self._record_exit,
+        )
+
+    def _create_observer_and_executor(self) -> None:
+        """Create the observer, which gathers the planner's input, and the executor, which carries out its plan."""
+        config, kube = self._config, self._kube
+        self._creation_errors = CreationErrors(time.monotonic)
+        self._groups = GroupController(
+            kube=kube,
+            render=lambda job, slot, incarnation: build_rank_pod(job, slot, incarnation, self._platform),
+            wake=lambda uid: self.reconciler.wake(uid),
+            now=system_time,
+            has_job=self._jobs.has_job,
+        )
+        self._observer = Observer(
+            jobs=self._jobs,
+            pods=self._pods,
+            nodes=self._nodes,
+            node_health=self._node_health,
+            move_permits=MovePermits(config.min_signal_seconds, config.max_moving_pods),
+            agents=self.agent_server.agents,
+            server_uptime=self.agent_server.uptime_seconds,
+            list_jobs=kube.list_job_keys,
+            read_pod=kube.get_pod,
+            pod_events=kube.pod_events,
+            schedulers=self._groups.observe,
+            claims=ClaimCache(kube.get_object),
+            creation_errors=self._creation_errors,
+            cluster=self._platform.cluster,
+            receivers=config.receivers,
+            queue_namespaces=config.queue_namespaces,
+            server_identity=self._platform.server_url,
+            secret=self._rotator.peer_secret,
+            path_secret=self._rotator.path_secret,
+            now=self._now,
+            has_listed_pods=self._has_listed_pods,
+        )
+        self._executor = Executor(
+            kube=kube,
+            jobs=self._jobs,
+            pods=self._pods,
+            render=self._render_new_pod,
+            groups=self._groups,
+            publish=self.agent_server.publish,
+            creation_errors=self._creation_errors,
+            events=self.events,
+            metrics=self._metrics,
+            persisted=self.alerts.observe,
+            network_policies=config.job_network_policies,
+        )
+
+    def _create_reconciler(self) -> None:
+        """Create the reconciler, and the intake and the resync that tell it about changed and deleted jobs."""
+        kube, jobs = self._kube, self._jobs
+        self.reconciler = Reconciler(
+            jobs=jobs,
+            observer=self._observer,
+            plan=planner.plan,
+            executor=self._executor,
+            specs=AcceptedSpecs(kube, jobs, self._executor.dry_run_pods),
+            metrics=self._metrics,
+            read_job=kube.get_job,
+            limits=self._limits,
+            forget=self._forget_job,
+            on_reconciled=self._record_pass,
+            on_retired=self._retire_job,
+            reload=lambda uid: self.intake.reload(uid),
+        )
+        on_deleted = self.reconciler.on_job_deleted
+        self.intake = JobIntake(
+            jobs=jobs, read_json=kube.get_job_json, on_updated=self.reconciler.on_job_updated, on_deleted=on_deleted
+        )
+        self.resync = Resync(jobs=jobs, list_jobs=kube.list_job_keys, intake=self.intake, on_deleted=on_deleted)
+
+    def _register_metrics(self) -> None:
+        """Register the series that are computed from the components at each scrape."""
+        registry = self._metrics.registry
+        registry.register(GpuSeries(self._jobs.list_jobs, self.agent_server.agents))
+        registry.register(UnmanagedSeries(self.reconciler.list_unmanaged_jobs))
+        registry.register(VerdictSeries(lambda: self.verdicts.record.list_current(self._now())))
+        self._metrics.register_sources(
+            jobs=self._jobs.list_jobs,
+            finished=self._jobs.finished.values(),
+            agents=lambda: self.agent_server.connected,
+            ages={
+                "pods": lambda: max(watch.age() for watch in self._pod_watches.values()),
+                "nodes": self._node_watch.age,
+                "jobs": self.resync.age,
+            },
+        )
+
+    # ---- The callbacks of the caches.
+
+    def _on_pod_changed(self, before: PodRecord | None, after: PodRecord | None) -> None:
+        """Wake the jobs of a pod, unless only its version has changed. Forget its agent if it has left its job."""
         if before is not None and (after is None or after.owner != before.owner):
-            agent_server.forget_pod(before.owner, before.uid)
+            self.agent_server.forget_pod(before.owner, before.uid)
         if before is not None and after is not None and replace(before, version=after.version) == after:
             return
         for record in (before, after):
             if record is not None:
-                collector.assess(record.uid)
-                wake_job_of(record)
+                self.collector.assess(record.uid)
+                self._wake_job_of(record)
 
-    def wake_job_of(pod: PodRecord) -> None:
-        # The lookup is by name because a job also waits for the pods of a deleted job that had the same name.
-        if (uid := jobs.find_uid(pod.namespace, pod.job)) is not None:
-            reconciler.wake(uid)
-
-    def wake_jobs_on(node: str) -> None:
-        for record in pods.by_index("node", node):
-            collector.assess(record.uid)
-            if not (record.pod.has_terminated and record.owner in jobs.finished):
-                wake_job_of(record)
-
-    def node_changed(before: NodeRecord | None, after: NodeRecord | None) -> None:
+    def _on_node_changed(self, before: NodeRecord | None, after: NodeRecord | None) -> None:
         record = after or before
         assert record is not None
         if before is None or after is None or before.node != after.node:
-            wake_jobs_on(record.node.name)
+            self._wake_jobs_on(record.node.name)
 
-    def ascend_devices_changed(before: AscendRecord | None, after: AscendRecord | None) -> None:
+    def _on_ascend_devices_changed(self, before: AscendRecord | None, after: AscendRecord | None) -> None:
         known_signals = before.signals if before is not None else ()
         if after is not None and after.signals != known_signals:
-            wake_jobs_on(after.node)
+            self._wake_jobs_on(after.node)
 
-    jobs = JobCache(default_image=config.trainer_image, agent_image=config.agent_image)
-    pods: ObjectCache[PodRecord] = ObjectCache(
-        POD_INDEXES,
-        pod_changed,
-        is_owned=lambda pod: jobs.has_job(pod.namespace, pod.owner),
-        merge=lambda before, record: replace_start_time(before, record, now()),
-    )
-    nodes: ObjectCache[NodeRecord] = ObjectCache({"name": lambda record: record.node.name}, node_changed)
-    ascend_devices: ObjectCache[AscendRecord] = ObjectCache(
-        {"node": lambda record: record.node}, ascend_devices_changed
-    )
-    pod_watches = {namespace: _build_pod_watch(kube, namespace, pods, jobs) for namespace in kube.namespaces}
-    node_watch = _build_watch(kube, "nodes", NODES, nodes, functools.partial(parse_node, table=config.node_signals))
-    watches: list[Watch[Any]] = [*pod_watches.values(), node_watch]
-    if config.node_signals.uses(Source.ASCEND):
-        parse = functools.partial(parse_ascend_devices, table=config.node_signals)
-        watches.append(_build_watch(kube, "Ascend devices", CONFIG_MAPS, ascend_devices, parse, ASCEND_NAMESPACE))
-    node_health = NodeHealth(nodes, ascend_devices, config.node_signals, config.max_flagged_percent)
-    collector = PodCollector(
-        find_pod=pods.get,
-        is_node_lost=lambda name: any(record.node.unreachable for record in nodes.by_index("name", name)),
-        delete_pod=kube.delete_pod,
-        server_identity=platform.server_url,
-    )
+    def _wake_jobs_on(self, node: str) -> None:
+        for record in self._pods.by_index("node", node):
+            self.collector.assess(record.uid)
+            if not (record.pod.has_terminated and record.owner in self._jobs.finished):
+                self._wake_job_of(record)
 
-    # ---- The outputs besides the status.
+    def _wake_job_of(self, pod: PodRecord) -> None:
+        # The lookup is by name because a job also waits for the pods of a deleted job that had the same name.
+        if (uid := self._jobs.find_uid(pod.namespace, pod.job)) is not None:
+            self.reconciler.wake(uid)
 
-    recorder = Recorder(kube, lambda uid: agent_server.agents(uid), now)
-    verdicts = VerdictPublisher(kube, config.verdict_policy, lambda name: bool(nodes.by_index("name", name)), now)
-    events = EventRecorder(kube.create_event, system_time)
-    alerts_dir = Path(config.alerts_dir)
-    senders = [AlertSender(receiver, alerts_dir / receiver.name, metrics, system_time) for receiver in config.receivers]
-    alerts = AlertDispatcher(senders, system_time)
+    # ---- The callbacks of the agent server, the reconcile loops and the liveness probe.
 
-    # ---- The agent server.
-
-    async def record_exit(claim: Claim) -> bool:
-        record = await authenticator.identify(claim)
-        collector.record_exit(record)
+    async def _record_exit(self, claim: Claim) -> bool:
+        """Tell the pod collector that an agent exits, and return whether its pod has sidecars."""
+        record = await self._authenticator.identify(claim)
+        self.collector.record_exit(record)
         return record.pod.has_sidecars
 
-    authenticator = Authenticator(
-        review=kube.review_token,
-        find_pod=pods.get,
-        find_job=jobs.find_job,
-        slot_pods=lambda job, slot: pods.by_index("slot", (job.namespace, job.name, slot)),
-    )
-    limits = TenantLimits(metrics.record_cpu_delay)
-    agent_server: AgentServer = AgentServer(
-        limits=limits,
-        on_drop=functools.partial(metrics.record_drop, "agents"),
-        admit=authenticator.admit,
-        check=authenticator.check,
-        is_leader=is_leader,
-        on_change=lambda uid, urgent: reconciler.wake(uid, urgent),
-        on_rejection=metrics.record_rejection,
-        on_metrics=recorder.add_metrics,
-        on_exit=record_exit,
-    )
+    def _has_listed_pods(self, namespace: str) -> bool:
+        return namespace not in self._pod_watches or self._pod_watches[namespace].synced.is_set()
 
-    # ---- The reconcile loops.
+    def _render_new_pod(self, job: Job, slot: int, incarnation: int) -> PodBody:
+        """Build a pod with the current CA and the nodes to avoid.
 
-    def render(job: Job, slot: int, incarnation: int) -> PodBody:
-        return build_rank_pod(job, slot, incarnation, platform)
+        These change over time, so they are left out of the groups of schedulers, which cannot be changed.
+        """
+        bad_nodes = (*self.verdicts.get_bad_nodes(job.namespace), *self._node_health.list_avoided_nodes())
+        platform = replace(self._platform, server_ca_pem=self._rotator.ca_bundle)
+        return build_rank_pod(job, slot, incarnation, platform, tuple(dict.fromkeys(bad_nodes)))
 
-    def render_new_pod(job: Job, slot: int, incarnation: int) -> PodBody:
-        # Verdicts, signals and the CA change, so they are left out of the groups of schedulers, which cannot be
-        # changed.
-        bad_nodes = dict.fromkeys((*verdicts.get_bad_nodes(job.namespace), *node_health.list_avoided_nodes()))
-        current = replace(platform, server_ca_pem=rotator.ca_bundle)
-        return build_rank_pod(job, slot, incarnation, current, tuple(bad_nodes))
+    def _record_pass(self, world: World, status: JobStatus) -> None:
+        self.recorder.observe(world, status)
+        self.verdicts.observe(world, status)
 
-    def record_pass(world: World, status: JobStatus) -> None:
-        recorder.observe(world, status)
-        verdicts.observe(world, status)
+    def _retire_job(self, job_uid: str) -> None:
+        """Release the state of a finished job, and let its alerts and records be completed."""
+        self._release_job(job_uid)
+        self.alerts.retire(job_uid)
+        self.recorder.retire(job_uid)
 
-    def retire(job_uid: str) -> None:
-        release(job_uid)
-        alerts.retire(job_uid)
-        recorder.retire(job_uid)
+    def _forget_job(self, job_uid: str) -> None:
+        """Release the state of a deleted job, including that of its alerts and records."""
+        self._release_job(job_uid)
+        self.alerts.forget(job_uid)
+        self.recorder.forget(job_uid)
 
-    def forget(job_uid: str) -> None:
-        release(job_uid)
-        alerts.forget(job_uid)
-        recorder.forget(job_uid)
+    def _release_job(self, job_uid: str) -> None:
+        self.agent_server.forget_job(job_uid)
+        self._observer.forget(job_uid)
+        self._executor.forget(job_uid)
+        self._creation_errors.forget(job_uid)
+        self._groups.forget(job_uid)
 
-    def release(job_uid: str) -> None:
-        agent_server.forget_job(job_uid)
-        observer.forget(job_uid)
-        executor.forget(job_uid)
-        creation_errors.forget(job_uid)
-        groups.forget(job_uid)
-
-    creation_errors = CreationErrors(time.monotonic)
-    groups = GroupController(
-        kube=kube, render=render, wake=lambda uid: reconciler.wake(uid), now=system_time, has_job=jobs.has_job
-    )
-    observer = Observer(
-        jobs=jobs,
-        pods=pods,
-        nodes=nodes,
-        node_health=node_health,
-        move_permits=MovePermits(config.min_signal_seconds, config.max_moving_pods),
-        agents=agent_server.agents,
-        server_uptime=agent_server.uptime_seconds,
-        list_jobs=kube.list_job_keys,
-        read_pod=kube.get_pod,
-        pod_events=kube.pod_events,
-        schedulers=groups.observe,
-        claims=ClaimCache(kube.get_object),
-        creation_errors=creation_errors,
-        cluster=cluster,
-        receivers=config.receivers,
-        queue_namespaces=config.queue_namespaces,
-        server_identity=platform.server_url,
-        secret=rotator.peer_secret,
-        path_secret=rotator.path_secret,
-        now=now,
-        has_listed_pods=lambda namespace: namespace not in pod_watches or pod_watches[namespace].synced.is_set(),
-    )
-    executor = Executor(
-        kube=kube,
-        jobs=jobs,
-        pods=pods,
-        render=render_new_pod,
-        groups=groups,
-        publish=agent_server.publish,
-        creation_errors=creation_errors,
-        events=events,
-        metrics=metrics,
-        persisted=alerts.observe,
-        network_policies=config.job_network_policies,
-    )
-    reconciler = Reconciler(
-        jobs=jobs,
-        observer=observer,
-        plan=planner.plan,
-        executor=executor,
-        specs=AcceptedSpecs(kube, jobs, executor.dry_run_pods),
-        metrics=metrics,
-        read_job=kube.get_job,
-        limits=limits,
-        forget=forget,
-        on_reconciled=record_pass,
-        on_retired=retire,
-        reload=lambda uid: intake.reload(uid),
-    )
-    intake: JobIntake = JobIntake(
-        jobs=jobs,
-        read_json=kube.get_job_json,
-        on_updated=reconciler.on_job_updated,
-        on_deleted=reconciler.on_job_deleted,
-    )
-    resync = Resync(jobs=jobs, list_jobs=kube.list_job_keys, intake=intake, on_deleted=reconciler.on_job_deleted)
-
-    # ---- Metrics and liveness checks.
-
-    ages: dict[str, Callable[[], float]] = {
-        "pods": lambda: max(watch.age() for watch in pod_watches.values()),
-        "nodes": node_watch.age,
-        "jobs": resync.age,
-    }
-    metrics.registry.register(GpuSeries(jobs.list_jobs, agent_server.agents))
-    metrics.registry.register(UnmanagedSeries(reconciler.list_unmanaged_jobs))
-    metrics.registry.register(VerdictSeries(lambda: verdicts.record.list_current(now())))
-    metrics.register_sources(
-        jobs=jobs.list_jobs,
-        finished=jobs.finished.values(),
-        agents=lambda: agent_server.connected,
-        ages=ages,
-    )
-
-    def check_reconcile_loops() -> str | None:
-        stuck = reconciler.find_stuck_jobs(STALL_TIMEOUT_SECONDS)
+    def _check_reconcile_loops(self) -> str | None:
+        stuck = self.reconciler.find_stuck_jobs(STALL_TIMEOUT_SECONDS)
         return f"reconcile is stuck for jobs {', '.join(stuck[:4])}" if stuck else None
-
-    return Components(
-        agent_server=agent_server,
-        reconciler=reconciler,
-        intake=intake,
-        resync=resync,
-        collector=collector,
-        alerts=alerts,
-        events=events,
-        recorder=recorder,
-        verdicts=verdicts,
-        watches=watches,
-        list_pods=lambda: [
-            record for record in pods if record.pod.server_identity == platform.server_url and jobs.is_managed(record)
-        ],
-        list_active_jobs=lambda: {
-            JobKey(record.namespace, record.job, record.owner, "0")
-            for record in pods
-            if not record.pod.has_terminated and jobs.has_job(record.namespace, record.owner)
-        },
-        checks={
-            "watch of pods": make_progress_check(lambda: max(watch.stuck_seconds() for watch in pod_watches.values())),
-            "watch of nodes": make_progress_check(node_watch.stuck_seconds),
-            "watch of jobs": make_progress_check(resync.stuck_seconds),
-            "loops": check_reconcile_loops,
-        },
-    )
 
 
 def _build_pod_watch(kube: Kube, namespace: str, pods: ObjectCache[PodRecord], jobs: JobCache) -> Watch[PodRecord]:

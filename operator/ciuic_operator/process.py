@@ -50,7 +50,7 @@ from ciuic_operator.connections.settings import Settings, SettingsError
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.outputs.probes import Probes
 
-from .app import Components, build_components
+from .app import Components
 from .controller import handlers
 
 log = logging.getLogger("ciuic_operator")
@@ -196,7 +196,7 @@ async def run_as_leader(
         rotator = CertificateRotator(kube, config)
         await run_unless_stopped(stop, retry_api_call("the agent server's certificate", rotator.synchronize))
         metrics.certificate_expiry.set_function(lambda: rotator.expires_at.timestamp() if rotator.expires_at else 0.0)
-        components = build_components(config, kube, lease.is_held, metrics, cluster, rotator)
+        components = Components(config, kube, lease.is_held, metrics, cluster, rotator)
         if config.webhook_port is not None:
             on_drop = functools.partial(metrics.record_drop, "webhook")
             start("webhook", serve_webhook(kube, config.webhook_port, rotator.tls, lambda: rotator.ca_bundle, on_drop))
@@ -230,7 +230,7 @@ async def run_as_leader(
         # Start kopf last: on exit, it cancels every task that was created after it.
         start("kopf", watch_jobs(config, components, stop, stop_kopf))
 
-        probes.set_liveness_checks({**components.checks, "tasks": describe_failure})
+        probes.set_liveness_checks({**components.build_liveness_checks(), "tasks": describe_failure})
         probes.set_ready(True)
         tune_garbage_collector()
         metrics.leader.set_function(lease.is_held)
