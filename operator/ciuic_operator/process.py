@@ -22,7 +22,6 @@ import contextlib
 import functools
 import gc
 import logging
-import os
 import re
 import signal
 import sys
@@ -38,7 +37,6 @@ from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.aio.loop_guard import guard_loop_if_requested
 from ciuic_api.aio.tasks import describe_failure, race, spawn, wait_for_failure
 from ciuic_api.names import ANNOTATION_AGENT_IMAGE, ANNOTATION_CLUSTER, ANNOTATION_TRAINER_IMAGE
-from ciuic_operator.connections import settings
 from ciuic_operator.connections.agent_server.rotation import CertificateRotator
 from ciuic_operator.connections.agent_server.server import AgentServer
 from ciuic_operator.connections.errors import KubeError, LeaseLost, LeaseRefused, NotFound, OperatorError
@@ -46,7 +44,7 @@ from ciuic_operator.connections.kube.client import Kube
 from ciuic_operator.connections.kube.leader_election import Lease, LeaseThread
 from ciuic_operator.connections.kube.transport import Transport
 from ciuic_operator.connections.label_webhook import serve_webhook
-from ciuic_operator.connections.settings import Settings, SettingsError
+from ciuic_operator.connections.settings import Settings, SettingsError, read_settings
 from ciuic_operator.outputs.metrics import Metrics
 from ciuic_operator.outputs.probes import Probes
 
@@ -87,7 +85,7 @@ class EscapingFormatter(logging.Formatter):
 def main() -> int:
     """Run the operator as a standby and a leader in turn, until a signal or a failure. Return the exit code."""
     try:
-        config = settings.from_environment(os.environ)
+        config = read_settings()
     except SettingsError as error:
         print(f"ciuic_operator: {error}", file=sys.stderr)
         return 2

@@ -4,6 +4,7 @@ from typing import Any
 
 import yaml
 
+from ciuic_operator.connections.settings import Settings
 from tests.support import ROOT
 
 DOCUMENTS: list[dict[str, Any]] = list(yaml.safe_load_all((ROOT / "deploy/install.yaml").read_text()))
@@ -42,6 +43,5 @@ def test_image_tag_is_pinned() -> None:
 
 
 def test_operator_reads_every_variable_that_the_chart_sets() -> None:
-    source = (ROOT / "operator/ciuic_operator/connections/settings.py").read_text()
-    for entry in CONTAINER["env"]:
-        assert f'"{entry["name"]}"' in source, entry["name"]
+    variables = {field.alias for field in Settings.model_fields.values()}
+    assert {entry["name"] for entry in CONTAINER["env"]} <= variables

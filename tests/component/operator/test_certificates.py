@@ -6,7 +6,7 @@ import os
 import signal
 import ssl
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -127,7 +127,7 @@ def can_connect(rotator: CertificateRotator, bundle: str, host: str = HOST) -> b
 @pytest.mark.parametrize("host", [HOST, "10.88.0.1", "fd00::1"])
 async def test_generated_certificate_is_for_the_host_and_survives_a_restart(host: str) -> None:
     cluster = Cluster()
-    config = replace(CONFIG, agent_server_host=host)
+    config = CONFIG.model_copy(update={"agent_server_host": host})
     first = await cluster.start_operator(config)
     saved = dict(cluster.secrets)
     second = await cluster.start_operator(config)

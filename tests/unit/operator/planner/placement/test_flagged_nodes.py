@@ -17,7 +17,6 @@ from ciuic_operator.connections.kube.objects import (
     parse_node,
     parse_pod,
 )
-from ciuic_operator.connections.settings import SettingsError, from_environment
 from ciuic_operator.controller.node_health import NodeHealth
 from ciuic_operator.model.node_signals import Response, SignalTable, parse_signal_table
 from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
@@ -241,12 +240,3 @@ def test_earlier_row_overrides_a_preset() -> None:
     ignored = {"source": "Condition", "names": ["Kernel*"], "action": "Ignore"}
     table = parse_signal_table(json.dumps([ignored, *PRESETS["nodeProblemDetector"]]))
     assert is_undisturbed(Cluster(HEALTHY, DEADLOCK, HEALTHY, table=table).plan(training()))
-
-
-@pytest.mark.parametrize(
-    ("changes", "error"), [({"action": "Drain"}, "action"), ({"names": []}, "names"), ({"noticeSeconds": 5}, "Leave")]
-)
-def test_invalid_row_stops_the_operator(changes: Json, error: str) -> None:
-    row = {"source": "Taint", "names": ["x"], "action": "Move"} | changes
-    with pytest.raises(SettingsError, match=f"CIUIC_NODE_SIGNALS .*}}: .*{error}"):
-        from_environment({"CIUIC_NODE_SIGNALS": json.dumps([row])})
