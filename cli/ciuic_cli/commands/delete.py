@@ -1,6 +1,5 @@
 """The `delete` subcommand, which removes a job and, with --purge, its run."""
 
-import re
 import shlex
 import sys
 import time
@@ -31,13 +30,15 @@ from deepseekjob.cluster.purge import PurgePlan, PurgeRefusedError, list_owned_r
 from deepseekjob.cluster.store import locate_deleted_run, locate_run, open_run_store
 from deepseekjob.cluster.store_pod import read_published
 from deepseekjob.errors import ClientError
+from deepseekjob.project.durations import parse_duration
 
 from .lifecycle import describe_saved
 from .options import ClusterOptions, JobNames, RunOptions, Selector, apply_to_jobs, format_options, select_jobs
 
 POLL_SECONDS = 0.5
 EXIT_TIMEOUT_SECONDS = 1800
-AGE_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+MAX_AGE = timedelta(days=99_999)
+"""The limit keeps the date that lies this far back within the range of `datetime`."""
 
 
 def delete_jobs(
@@ -83,10 +84,12 @@ def delete_jobs(
 
 
 def _parse_age(text: str) -> timedelta:
-    match = re.fullmatch(r"([0-9]{1,5})([smhd])", text)
-    if match is None:
-        raise ClientError(f"--older-than is {text!r}; use a number with the unit d, h, m or s, such as 30d")
-    return timedelta(**{AGE_UNITS[match[2]]: int(match[1])})
+    age = parse_duration(text)
+    if age is None or age > MAX_AGE:
+        raise ClientError(
+            f"--older-than is {text!r}; write a duration of up to {MAX_AGE.days} days with its unit, such as 12h or 30d"
+        )
+    return age
 
 
 def _remove_hidden_files(cluster: Cluster, name: str) -> None:

@@ -19,6 +19,7 @@ from ciuic_api.spec.watchdog import MAX_RESTARTS
 from deepseekjob.errors import ClientError
 
 from .command import split_words
+from .durations import parse_duration
 from .task import Task
 
 MIN_MEMORY_BYTES = 2**20
@@ -26,12 +27,6 @@ MIN_MEMORY_BYTES = 2**20
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _USUAL_VARIABLE_NAME = re.compile(r"[A-Z]+[0-9]?(_[A-Z0-9]+)*")
 MAX_TIME_LIMIT = timedelta(days=1000)
-_DURATIONS = (
-    r"(?:(?P<days>N)d)?(?:(?P<hours>N)h)?(?:(?P<minutes>N)m(?:in)?)?(?:(?P<seconds>N)s)?",
-    r"(?P<hours>N):(?P<minutes>N):(?P<seconds>N)",
-    r"(?P<days>N)-(?P<hours>N)(?::(?P<minutes>N)(?::(?P<seconds>N))?)?",
-)
-"""N stands for a number. Slurm's `90` and `1:30` are left out, because people would not agree on their units."""
 _LABEL_WORD = r"[A-Za-z0-9]([\w.-]{0,61}[A-Za-z0-9])?"
 _LABEL = re.compile(rf"([a-z0-9]([a-z0-9.-]{{0,251}}[a-z0-9])?/)?{_LABEL_WORD}=({_LABEL_WORD})?", re.ASCII)
 
@@ -104,23 +99,13 @@ def parse_gpus(text: str) -> int:
 
 def parse_time_limit(value: str | timedelta) -> int:
     """Return a time limit in seconds. Raises ClientError."""
-    duration = _parse_duration(value)
-    if not timedelta(0) < duration <= MAX_TIME_LIMIT:
+    duration = value if isinstance(value, timedelta) else parse_duration(str(value))
+    if duration is None or not timedelta(0) < duration <= MAX_TIME_LIMIT:
         raise ClientError(
             f"--time is '{value}'; write a duration of up to {MAX_TIME_LIMIT.days} days with its unit, such as 90m, 12h"
             " or 2d, or as H:MM:SS or D-HH:MM:SS"
         )
     return math.ceil(duration.total_seconds())
-
-
-def _parse_duration(value: str | timedelta) -> timedelta:
-    """Return a duration, which is zero if the text has no known format."""
-    if isinstance(value, timedelta):
-        return value
-    for pattern in _DURATIONS:
-        if match := re.fullmatch(pattern.replace("N", r"\d{1,8}(?:\.\d+)?"), str(value)):
-            return timedelta(**{unit: float(amount) for unit, amount in match.groupdict("0").items()})
-    return timedelta(0)
 
 
 def describe_variable(option: str, name: str) -> str:

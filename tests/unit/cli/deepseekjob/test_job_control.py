@@ -123,10 +123,11 @@ def test_delete_suggests_download_only_if_there_may_be_outputs(
     assert "deepseek logs" in output and ("deepseek download" in output) == is_suggested
 
 
-def test_empty_age_purges_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("age", ["", "30", "99999999d"])  # An unset variable gives the empty text.
+def test_invalid_age_purges_nothing(monkeypatch: pytest.MonkeyPatch, age: str) -> None:
     api = FakeApi({})
-    result = run(monkeypatch, api, "delete", "--purge", "--yes", "--older-than", "")  # An unset variable gives this.
-    assert "--older-than is ''" in str(result.exception) and not api.requests
+    result = run(monkeypatch, api, "delete", "--purge", "--yes", "--older-than", age)
+    assert f"--older-than is '{age}'" in str(result.exception) and not api.requests
 
 
 @pytest.mark.parametrize(("option", "suffix"), [("--new-run", r"-\d{8}-\d{6}"), ("--same-run", "")])
