@@ -18,7 +18,7 @@ HELD_OUT_LOSS = f"""
 import torch, transformers
 from pathlib import Path
 from ciuic_api.training.spec import Training
-from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch
+from ciuic_trainer.data.dataset import Split, TokenSplit
 from ciuic_trainer.data.batch import compute_position_ids
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import build_sample_order
@@ -28,7 +28,8 @@ model = transformers.AutoModelForCausalLM.from_pretrained("/models/tiny", dtype=
 files = LocalFiles(Path(training.data.path))
 split = TokenSplit([files], Split.HELD_OUT, training.get_sequence_length())
 samples = training.eval.batches * training.get_micro_batch_size() * {WORLD_SIZE}
-tokens = torch.from_numpy(read_batch(split, build_sample_order(split.sizes, training.seed, Mixture()), 0, samples))
+order = build_sample_order(split.sizes, training.seed, Mixture())
+tokens = torch.from_numpy(split.read([[order.sample(position)] for position in range(samples)], split.length))
 with torch.no_grad():
     places = compute_position_ids(tokens, files.manifest.end_token)
     loss = model(input_ids=tokens, position_ids=places, labels=tokens).loss

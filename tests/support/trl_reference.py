@@ -16,10 +16,11 @@ def read_samples(training: Training, dataset: Path) -> list[dict[str, list[int]]
     import numpy as np
 
     from ciuic_trainer.data.batch import IGNORED_LABEL
-    from ciuic_trainer.data.dataset import NO_LOSS, TOKEN_MASK, Split, TokenSplit, read_batch
+    from ciuic_trainer.data.dataset import NO_LOSS, TOKEN_MASK, Split, TokenSplit
     from ciuic_trainer.data.mixture import Mixture
     from ciuic_trainer.data.sampler import build_sample_order
     from ciuic_trainer.data.sources import LocalFiles
+    from tests.support.samples import read_batch
 
     split = TokenSplit([LocalFiles(dataset)], Split.TRAIN, training.get_sequence_length())
     order = build_sample_order(split.sizes, training.seed, Mixture())

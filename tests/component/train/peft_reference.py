@@ -23,10 +23,11 @@ def train_with_peft(training: Training) -> tuple[list[float], int]:
     from peft import LoraConfig, PeftConfig, PeftModel, get_peft_model
 
     from ciuic_trainer.data.batch import Batch
-    from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch
+    from ciuic_trainer.data.dataset import Split, TokenSplit
     from ciuic_trainer.data.mixture import Mixture
     from ciuic_trainer.data.sampler import build_sample_order
     from ciuic_trainer.data.sources import LocalFiles
+    from tests.support.samples import read_batch
 
     source = Path(str(training.model.pretrained))
     is_adapter = (source / "adapter_config.json").exists()

@@ -24,10 +24,11 @@ def train_with_plain_loop(
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    from ciuic_trainer.data.dataset import TOKEN_MASK, Split, TokenSplit, read_batch
+    from ciuic_trainer.data.dataset import TOKEN_MASK, Split, TokenSplit
     from ciuic_trainer.data.mixture import Mixture
     from ciuic_trainer.data.sampler import build_sample_order
     from ciuic_trainer.data.sources import LocalFiles
+    from tests.support.samples import read_batch
 
     model = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
     model.get_input_embeddings().padding_idx = None  # The trainer also updates the row of the padding token.

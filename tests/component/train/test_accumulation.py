@@ -31,13 +31,13 @@ def compare_with_one_process() -> None:
     from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_grad
 
     from ciuic_trainer.data.batch import Batch
-    from ciuic_trainer.data.dataset import read_batch
     from ciuic_trainer.data.sampler import SampleOrder
     from ciuic_trainer.model.build import build_model, compute_loss_sum
     from ciuic_trainer.model.document_mask import isolate_documents
     from ciuic_trainer.model.moe_balance import compute_balance_loss
     from ciuic_trainer.model.parts import find_biased_routers
     from ciuic_trainer.step import StepClassifier, Stepper, StepResult
+    from tests.support.samples import read_batch
 
     original = Stepper.run_step
 

@@ -77,10 +77,11 @@ def evaluate_plainly(model: Path, data: Path) -> float:
     from transformers import AutoModelForCausalLM
 
     from ciuic_trainer.data.batch import Batch
-    from ciuic_trainer.data.dataset import Split, TokenSplit, read_batch
+    from ciuic_trainer.data.dataset import Split, TokenSplit
     from ciuic_trainer.data.mixture import Mixture
     from ciuic_trainer.data.sampler import build_sample_order
     from ciuic_trainer.data.sources import LocalFiles
+    from tests.support.samples import read_batch
 
     split = TokenSplit([LocalFiles(data)], Split.TRAIN, 16)
     samples = read_batch(split, build_sample_order(split.sizes, 1, Mixture()), 0, sum(split.sizes[0]))

@@ -264,13 +264,6 @@ class TokenSplit:
             source.prefetch(self._split, [entry.shard for entry in requested if entry.files is source])
 
 
-def read_batch(split: TokenSplit, order: SampleOrder, first_position: int, count: int) -> npt.NDArray[np.int64]:
-    """Read `count` consecutive samples of the shuffled order into an array of shape (count, length + 1)."""
-    samples = [order.sample(position) for position in range(first_position, first_position + count)]
-    prefetch_samples(split, order, first_position, samples)
-    return split.read([[sample] for sample in samples], split.length)
-
-
 def prefetch_samples(split: TokenSplit, order: SampleOrder, position: int, samples: Sequence[int]) -> None:
     """Request the shards of `samples`, and those that follow a position of the order."""
     upcoming = order.upcoming_shards(position)

@@ -24,13 +24,13 @@ from ciuic_trainer.data.dataset import (
     Tokens,
     TokenShard,
     TokenSplit,
-    read_batch,
     read_manifest,
 )
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import WINDOW_SHARDS, build_sample_order
 from ciuic_trainer.data.sources import LocalFiles
 from ciuic_trainer.errors import ConfigurationError
+from tests.support.samples import read_batch
 
 LENGTH = 16
 WINDOW = WINDOW_SHARDS
