@@ -19,6 +19,7 @@ REMEDY = (
     " docs/trainer/image.md shows"
 )
 _MISSING = "missing"
+# A trainer without the number must be refused too. An error in its place would be no answer, and the ranks would start.
 _PROGRAM = f"""
 import importlib.util
 answer = "{_MISSING}"

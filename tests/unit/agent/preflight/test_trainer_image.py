@@ -45,6 +45,12 @@ def test_other_image_is_refused_in_every_mode(tmp_path: Path, trainer_format: in
     assert cause in finding.message and "spec.image" in finding.remedy
 
 
+def test_image_whose_trainer_has_no_format_is_refused(tmp_path: Path) -> None:
+    environ = create_image(tmp_path, TRAINER_FORMAT)
+    (tmp_path / "ciuic/ipc.py").write_text("")
+    assert "has format 0" in check_trainer(TRAINER, environ).errors[0].message
+
+
 def test_image_without_python_is_refused_only_for_the_trainer(tmp_path: Path) -> None:
     assert "no Python" in check_trainer(TRAINER, {"PATH": str(tmp_path)}).errors[0].message
     assert not check_trainer(agent_config(training=None, command=("train",)), {"PATH": str(tmp_path)}).findings
