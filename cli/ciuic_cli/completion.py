@@ -48,9 +48,8 @@ def list_choices(command: Any, parameter: Any) -> list[str]:
 
 def _get_types(command: Any, parameter: Any) -> list[type]:
     """Return the classes in a parameter's annotation. Typer's own representation of them differs between versions."""
-    annotation = get_args(inspect.signature(command.callback).parameters[parameter.name].annotation)[
-        0
-    ]  # It is Annotated.
+    annotated = inspect.signature(command.callback).parameters[parameter.name].annotation
+    annotation = get_args(annotated)[0]
     return [kind for kind in get_args(annotation) or (annotation,) if isinstance(kind, type)]
 
 

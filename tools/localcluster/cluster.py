@@ -44,9 +44,8 @@ def up(layout: Layout, node_count: int | None, trainer: str | None = None, *, ha
         print_message(
             f"Compiling {', '.join(missing)} in the background. This takes a few minutes, on the first run only."
         )
-    python_packages.ensure_pip(
-        layout
-    )  # This may install a Debian package, which must not happen silently in the background.
+    # This may install a Debian package, which must not happen silently in the background.
+    python_packages.ensure_pip(layout)
     with background.prefetch(lambda: binaries.ensure(layout, compiled)):
         packages.ensure(layout, packages.CLUSTER_PACKAGES)
         binaries.ensure(layout, [*binaries.KUBERNETES[version], binaries.select_containerd(version), binaries.PAUSE])

@@ -218,9 +218,8 @@ class Trainer:
 
         # Run the forward and backward passes and the update.
         guards = training.guards
-        if batch_size < min(
-            full_size, self.epoch.samples
-        ):  # The short last step of an epoch is noisier than the others.
+        if batch_size < min(full_size, self.epoch.samples):
+            # The short last step of an epoch is noisier than the others.
             guards = guards.model_copy(update={"spike_sigma": 0})
         result = self.stepper.run_step(self.order, cursor, batch_size, partial(classify_step, guards, state.guard))
         seconds = time.monotonic() - start_time

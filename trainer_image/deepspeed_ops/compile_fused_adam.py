@@ -29,10 +29,8 @@ def compile_op(output: Path, scratch: Path) -> None:
     os.environ["TORCH_CUDA_ARCH_LIST"] = os.environ.get("TORCH_CUDA_ARCH_LIST") or list_architectures()
     os.chdir(PACKAGES / "deepspeed/ops")  # The builder's paths are relative to this directory.
     extension = importlib.import_module("deepspeed.ops.op_builder.fused_adam").FusedAdamBuilder().builder()
-    extension.extra_compile_args["cxx"] += [
-        "-O0",
-        "-g0",
-    ]  # The C++ file has only the Python binding, which compiles slowly.
+    # The C++ file has only the Python binding, which compiles slowly.
+    extension.extra_compile_args["cxx"] += ["-O0", "-g0"]
     extension.include_dirs += map(str, PACKAGES.glob("nvidia/*/include"))
     (runtime,) = PACKAGES.glob("nvidia/*/lib/libcudart.so.*")
     (scratch / "libcudart.so").symlink_to(runtime)  # The wheel lacks the name that the linker looks for.

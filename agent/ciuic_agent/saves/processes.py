@@ -104,9 +104,8 @@ class ProcessObserver:
             self.progress = [self._cluster.read()]
             return
         paths = sorted(self._directory.glob("progress-[0-9]*"))
-        self._ranks_per_node = (
-            len(paths) or self._ranks_per_node
-        )  # A single pod has as many ranks as it starts workers.
+        # A single pod has as many ranks as it starts workers.
+        self._ranks_per_node = len(paths) or self._ranks_per_node
         for path in paths:
             if path not in self._readers:
                 self._readers[path] = ProgressReader(path)

@@ -311,9 +311,8 @@ class Watcher:
         if disk.add_written([*activity.written, *map(disk.expand, more)]) or roots != disk.journal.roots.keys():
             old = {path: item for path, item in disk.list_files().items() if 0 < item.modified_ns < self._started_ns}
             saves = [*activity.open_saves, *(save.path for save in activity.saves)]
-            inner = [
-                path for path in saves if path not in disk.journal.roots
-            ]  # A save may copy files with their times.
+            # A save may copy files with their times.
+            inner = [path for path in saves if path not in disk.journal.roots]
             self.tracker.ignore({path: item for path, item in old.items() if not is_within_any(path, inner)})
 
     def _update_journal(self, reports: Sequence[Save], declared: Sequence[str]) -> None:

@@ -338,9 +338,8 @@ def resolve_auto_sizes(training: Training, world_size: int, budget: MemoryBudget
     if training.activation_checkpointing is ActivationCheckpointing.AUTO:
         choices = [ActivationCheckpointing.DISABLED, ActivationCheckpointing.ALWAYS]
         if training.rank_weights is not None and training.get_rank_weights() is None:
-            choices.remove(
-                ActivationCheckpointing.DISABLED
-            )  # The largest micro-batch is not known before it is measured.
+            # The largest micro-batch is not known before it is measured.
+            choices.remove(ActivationCheckpointing.DISABLED)
         training = _select_first_fit([_with_checkpointing(training, choice) for choice in choices], world_size, budget)
     return training
 

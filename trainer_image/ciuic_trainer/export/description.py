@@ -239,6 +239,5 @@ def _convert_rope_parameters(rope: Mapping[str, Any]) -> dict[str, Any]:
     scalars = {name: rope[name] for name in ROPE_SCALARS if name in rope}
     if kind == "default":
         return scalars | {"rope_scaling": None}
-    return scalars | {
-        "rope_scaling": scaling | {"type": kind}
-    }  # The code that comes with DeepSeek's models reads `type`.
+    # The code that comes with DeepSeek's models reads `type`.
+    return scalars | {"rope_scaling": scaling | {"type": kind}}
