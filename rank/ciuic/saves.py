@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ciuic.hook.checkpoints import PathLike, checkpoints
+from ciuic.hook.checkpoints import checkpoints
+from ciuic.hook.checkpoints.paths import PathLike
 from ciuic.hook.saves.save_requests import Saver, save_requests
 from ciuic.ipc.checkpoint_directory import Scope
 
@@ -54,7 +55,7 @@ def save_if_requested(completed: int, save: Callable[[], PathLike]) -> None:
 def _save() -> None:
     assert _current is not None
     step, save = _current
-    with checkpoints.hiding_saves():
+    with checkpoints.nesting.hiding_saves():
         path = save()
     checkpoints.begin_save(path)
     checkpoints.finish_save(path, Scope.RANK, step=step)

@@ -383,7 +383,7 @@ def create_files(files: Mapping[Path, RestoredFile], fetcher: Fetcher, *, may_li
 
 
 class RangeServer:
-    """Answers the requests of `checkpoints.fetch_ranges` with sparse files, which are kept for the next restart."""
+    """Answers the requests of `restored.fetch_ranges` with sparse files, which are kept for the next restart."""
 
     def __init__(self, plans: Sequence[RestorePlan], directory: Path) -> None:
         """The script loads the last of `plans`."""

@@ -76,7 +76,7 @@ def kill_at_first_write(path: Path, began_ns: int) -> None:
 
 def in_fatal_save(action: Callable[[Path], object]) -> Callable[..., None]:
     def observe(events: Any, path: Any, *_args: Any, **_kwargs: Any) -> None:
-        if NODE == "0" and read_plan().get("kills_save") and events._is_watched(str(Path(path).resolve())):
+        if NODE == "0" and read_plan().get("kills_save") and events.directories.is_watched(str(Path(path).resolve())):
             action(Path(path))
 
     return observe

@@ -7,7 +7,7 @@ It runs in the user's interpreter, so it supports Python 3.9 and imports only th
 - Frameworks: `installer` attaches the `adapters`, which wrap functions with `patching`. Other modules read their
   declarations through `frameworks`.
 - Progress: `heartbeats` receives the steps. `activity` and `divergence` find hangs and NaN values.
-- Checkpoints: `checkpoints` receives the saves and loads, with the help of `training_stages`, `state_digest` and
-  `pending_files`. The package `saves` makes a script save on request.
+- Checkpoints: the package `checkpoints` receives the saves and loads, with the help of `training_stages`,
+  `state_digest` and `pending_files`. The package `saves` makes a script save on request.
 - Warm restarts: the package `forks`.
 """

@@ -118,9 +118,9 @@ class DivergenceMonitor:
         """Begin a check if one is due. Call this just before the optimizer's update."""
         watch = self._watches.get(optimizer) or self._watches.setdefault(optimizer, _Watch())
         started_seconds = time.thread_time()
-        if time.monotonic() >= self._due_at_seconds or checkpoints.last_save is not self._save:
+        if time.monotonic() >= self._due_at_seconds or checkpoints.saves.last is not self._save:
             self._round = self._round + 1
-            self._save = checkpoints.last_save
+            self._save = checkpoints.saves.last
             self._due_at_seconds = time.monotonic()
         key = next((id(group["params"][0]) for group in optimizer.param_groups if group["params"]), 0)
         is_due = watch.rounds.get(key) != self._round
@@ -253,7 +253,8 @@ class DivergenceMonitor:
         self._record = record
         self._published_at_seconds = time.monotonic()
         directory = get_attempt_dir()
-        if checkpoints.is_follower and Fact.REPORTING_STAGE.read(directory):  # Only the driver knows the job's steps.
+        # Only the driver knows the job's steps.
+        if checkpoints.stages.is_follower and Fact.REPORTING_STAGE.read(directory):
             record = replace(record, step=None, finite_step=None)
         processes.publish(directory, divergence=record)
 
@@ -284,10 +285,10 @@ def _has_other_work() -> bool:
     """Return whether the command trains other models too, or handles a failure of this process."""
     directory = get_attempt_dir()
     record = processes.read_record(directory, os.getpid())
-    has_siblings = record.trains_for or record.worker.world_size > 1 or checkpoints.is_follower
+    has_siblings = record.trains_for or record.worker.world_size > 1 or checkpoints.stages.is_follower
     return bool(
         _is_trial()
-        or checkpoints.to_job_step(0)
+        or checkpoints.stages.to_job_step(0)
         or (has_siblings and find_distributed() is None)
         or shell_scripts.has_several_programs()
         or exits.is_launcher_called_by_program(directory)

@@ -88,8 +88,8 @@ class Heartbeats:
         self._counted_offset = None
         self._connect()
         writer = self._get_writer()
-        if is_real and not checkpoints.is_follower:
-            job_step = checkpoints.to_job_step(step)
+        if is_real and not checkpoints.stages.is_follower:
+            job_step = checkpoints.stages.to_job_step(step)
             checkpoints.report_first_step(job_step)
             if writer:
                 writer.set_source(Source.FRAMEWORK)
@@ -123,11 +123,11 @@ class Heartbeats:
 
     def _to_job_step(self, step: int) -> int:
         if self._counted_offset is None:
-            return checkpoints.to_job_step(step)
+            return checkpoints.stages.to_job_step(step)
         return self._counted_offset + int(step)
 
     def _complete_job_step(self, step: int) -> None:
-        checkpoints.note_step(step)
+        checkpoints.stages.note_step(step)
         if writer := self._get_writer():
             if step == writer.current.step:
                 writer.micro_step(writer.current.micro_step + 1)
@@ -152,7 +152,7 @@ class Heartbeats:
                 writer.set_source(Source.COUNTED)
                 self._complete_job_step(step)
             elif self._writer is not None:
-                checkpoints.note_step(self._writer.current.step)
+                checkpoints.stages.note_step(self._writer.current.step)
         self._stepped_optimizers.add(id(optimizer))
 
     def _count_steps(self) -> int:
@@ -164,7 +164,7 @@ class Heartbeats:
             return 0
         if record.source is Source.COUNTED:
             return record.step
-        return max(0, record.step - checkpoints.restored_step)
+        return max(0, record.step - checkpoints.stages.restored_step)
 
     def note_loss(self, loss: float) -> None:
         """Remember a loss, which is reported with the next step."""

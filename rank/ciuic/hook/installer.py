@@ -162,7 +162,7 @@ class Installer:
         message = f"The adapter {name} raised {error!r:.300}, so the program continues without it."
         log(message)
         self._report(name, AdapterState.FAILED, message)
-        if checkpoints.release_stage(framework):
+        if checkpoints.stages.release(framework):
             heartbeats.end_training()
             save_requests.withdraw()
 

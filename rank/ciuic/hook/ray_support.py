@@ -113,7 +113,7 @@ def _register_connection(*args: Any, **kwargs: Any) -> None:
     ancestors = (processes.read_record(directory, pid).ray for pid in procfs.list_ancestors(os.getpid()))
     # An actor's child may connect too.
     if all(ancestor.role is RayRole.NONE or ancestor.name == JOB_SUPERVISOR for ancestor in ancestors):
-        checkpoints.lead()
+        checkpoints.stages.lead()
         _get_member().become_driver()
 
 
@@ -202,7 +202,7 @@ class Relay:
     """An actor that reports the trainer's events in another pod."""
 
     def call(self, function: Callable[..., Any], *args: Any) -> Any:
-        checkpoints.lead()
+        checkpoints.stages.lead()
         return function(*args)
 
 
@@ -215,7 +215,7 @@ def run_in_all_pods(function: Callable[..., Any], *args: Any) -> list[Any]:
     Returns the results, with the local one first. A pod that fails or does not answer in time is left out with a
     warning.
     """
-    checkpoints.lead()
+    checkpoints.stages.lead()
     ray = sys.modules.get("ray")
     if ray is None or not ray.is_initialized() or not isinstance(registration.get(), Member):
         return [function(*args)]

@@ -111,7 +111,7 @@ def _watch_progress_api() -> None:
             progress, function, lambda *_args, **_kwargs: registration.get().advance(processes.Evidence.TRAINING)
         )
     wrap(progress, "step", _report_step)
-    before_call(progress, "restored", checkpoints.check_restored_step)
+    before_call(progress, "restored", checkpoints.resume.check_restored_step)
 
 
 def _report_step(original: Callable[..., Any], /, *args: Any, **metrics: Any) -> None:

@@ -87,7 +87,7 @@ async def test_job_that_gives_up_its_checkpoint_resumes_from_later_ones(job: Job
     await job.wait_for_commit("10.a1")
     await job.stop_ranks()
     await job.start(CheckpointId(10, 1))
-    send_command(job.pods[0], "with checkpoints.reading(origin): raise KeyError('weights')")
+    send_command(job.pods[0], "with checkpoints.loads.reading(origin): raise KeyError('weights')")
     use = (await job.server.wait_for_report(0, "the exit", lambda r: r.attempt == 2 and r.failure)).checkpoint_use
     assert use is not None and use.resume is not None
     assert use.resume.load_failure == LoadFailure(error="KeyError: 'weights'", is_injected=False)
@@ -267,7 +267,7 @@ async def test_pod_fetches_only_the_parts_of_other_shards_that_it_needs(job: Job
     await job.start(CheckpointId(10, 1))
     await job.wait_for_training("{root}/step-10")
     assert sorted(read_tree(job.roots[1] / "step-10")) == [".complete", ".metadata", "__1_0.distcp"]
-    fetch = "(path,) = checkpoints.fetch_ranges({f'{origin}/__0_0.distcp': [(6, 1)]}).values()"
+    fetch = "(path,) = checkpoints.restored.fetch_ranges({f'{origin}/__0_0.distcp': [(6, 1)]}).values()"
     await job.execute(f"{fetch}; assert open(path).read()[6] == '0'", 1)
 
 

@@ -206,7 +206,7 @@ class Module(lightning.LightningModule):
 class CheckedIO(plugins.TorchCheckpointIO):
     def save_checkpoint(self, checkpoint, path, storage_options=None):
         super().save_checkpoint(checkpoint, path)
-        assert str(pathlib.Path(path).resolve()) in checkpoints._observations.open_saves, "reported too early"
+        assert str(pathlib.Path(path).resolve()) in checkpoints.record.observations.open_saves, "reported too early"
 
 trainer = lightning.Trainer(
     max_epochs=int(os.environ["EPOCHS"]),

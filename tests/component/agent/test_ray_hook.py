@@ -30,7 +30,7 @@ write_instruction(here, processes.Reply(10**6), os.getpid())
 def observe():
     record = progress.get_writer().current
     seen = {"step": record.step, "source": record.source.name, "loss": record.loss}
-    print("SEEN", json.dumps(dataclasses.asdict(checkpoints._observations) | seen))
+    print("SEEN", json.dumps(dataclasses.asdict(checkpoints.record.observations) | seen))
 """
 ACTOR = """
 checkpoints.begin_stage("Megatron", "out")
@@ -164,7 +164,8 @@ def fit():
 
 fit()
 shutil.rmtree("out/global_step_4")
-restored = dataclasses.replace(checkpoints._observations.stages[0], checkpoint=f"{here}/out/global_step_2", step=2)
+stage = checkpoints.record.observations.stages[0]
+restored = dataclasses.replace(stage, checkpoint=f"{here}/out/global_step_2", step=2)
 write_instruction(here, records.Briefing("uid", (restored,)))
 training_stages.get_stages_file().unlink()
 checkpoints.reset()

@@ -148,9 +148,9 @@ def run(train, kind="", stage=None):
 
 
 def check_resume(train, reference, step, path):
-    stage = dataclasses.replace(checkpoints._observations.stages[0], checkpoint=str(path), step=step)
+    stage = dataclasses.replace(checkpoints.record.observations.stages[0], checkpoint=str(path), step=step)
     resumed = run(train, stage=stage)
-    assert list(checkpoints._observations.first_steps.values()) == [step]
+    assert list(checkpoints.record.observations.first_steps.values()) == [step]
     assert resumed and resumed == reference[counts[step] :], f"{path}: {resumed} is not the end of {reference}"
 
 

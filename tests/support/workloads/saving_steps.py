@@ -65,7 +65,7 @@ class Requester:
             return
         if kind == "requested":
             self.saver.wait_for_saves()
-            if not checkpoints.has_saved_step(step):
+            if not checkpoints.saves.has_saved_step(step):
                 self.saver.save()
         elif kind == "automatic":
             self._save_automatically(self.saver, step)
@@ -81,7 +81,7 @@ class Requester:
         directory.mkdir(parents=True, exist_ok=True)
         is_full = str(step) == os.environ.get("FULL_DISK_STEP")
         with ExitStack() as stack:
-            stack.enter_context(checkpoints.hiding_saves())
+            stack.enter_context(checkpoints.nesting.hiding_saves())
             stack.enter_context(pooled_writer.pooling(directory, directory.with_name("pool")))
             stack.enter_context(rank_local_saves.allowing(saver.allows_rank_local))
             if (megatron := sys.modules.get("megatron.core.dist_checkpointing.strategies.torch")) is not None:

@@ -50,7 +50,7 @@ def _save_state(original: Callable[..., Any], accelerator: Any, /, *args: Any, *
     _companion_watch.close()
     with checkpoints.saving(path, Scope.FILES):
         result = original(accelerator, *args, **kwargs)
-    if not checkpoints.has_stage:
+    if not checkpoints.stages.is_running:
         _report_auxiliary_files(path.absolute().parent)
     return result
 
@@ -84,14 +84,14 @@ def _report_auxiliary_files(directory: Path) -> None:
 
 def _load_state(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     directory = get_argument(args, kwargs, 0, "input_dir")
-    with checkpoints.reading(directory):
+    with checkpoints.loads.reading(directory):
         result = original(*args, **kwargs)
     checkpoints.report_load(directory)
     return result
 
 
 def _iterate(original: Callable[..., Any], loader: Any, /) -> Any:
-    return original(loader) if checkpoints.has_stage or is_compiling() else _follow_batches(original(loader))
+    return original(loader) if checkpoints.stages.is_running or is_compiling() else _follow_batches(original(loader))
 
 
 def _follow_batches(batches: Iterator[object]) -> Iterator[object]:
@@ -110,7 +110,8 @@ def _follow_batches(batches: Iterator[object]) -> Iterator[object]:
 def _backward(original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any) -> Any:
     if not is_compiling():
         _companion_watch.close()
-        if not checkpoints.has_stage:  # A trainer above Accelerate reports the mean over all ranks, which is better.
+        # A trainer above Accelerate reports the mean over all ranks, which is better.
+        if not checkpoints.stages.is_running:
             pytorch.sample_loss(get_argument(args, kwargs, 0, "loss"))
             checkpoints.consume_batch(_unused_batches.popitem()[1] if _unused_batches else None)
             _unused_batches.clear()
@@ -119,9 +120,9 @@ def _backward(original: Callable[..., Any], accelerator: Any, /, *args: Any, **k
 
 def _attach(module: Any) -> None:
     accelerator = module.Accelerator
-    checkpoints.require(NAME, accelerator, "save_state")
+    checkpoints.findings.require(NAME, accelerator, "save_state")
     wrap(accelerator, "save_state", _save_state)
-    checkpoints.report_exports(accelerator, "save_model", 1, "save_directory")
+    checkpoints.exports.observe(accelerator, "save_model", 1, "save_directory")
     # Unlike `load_state`, this function also receives the path when Accelerate has chosen it.
     wrap(module, "load_accelerator_state", _load_state)
     wrap(accelerator, "backward", _backward)

@@ -48,7 +48,7 @@ class BuiltInAdapter(Adapter):
     private_files: str | None = None
     """A regular expression for paths that only the rank that wrote them reads, unless the topology changes."""
     ranged_files: str | None = None
-    """A regular expression for paths of which the adapter fetches what a rank needs with `checkpoints.fetch_ranges`."""
+    """A regular expression for paths of which the adapter fetches what a rank needs with `restored.fetch_ranges`."""
     on_demand_files: str | None = None
     """A regular expression for paths that only some ranks read, with `torch.load`. See `remote_files`."""
     pointer_files: str | None = None

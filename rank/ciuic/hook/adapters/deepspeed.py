@@ -33,7 +33,7 @@ _uncommitted: dict[int, tuple[Path, int | None]] = {}
 
 def _take_step(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
     _begin_step(engine)
-    checkpoints.begin_update(getattr(engine, "optimizer", None), getattr(engine, "module", None))
+    checkpoints.verification.begin_update(getattr(engine, "optimizer", None), getattr(engine, "module", None))
     result = original(engine, *args, **kwargs)
     _end_step(engine)
     return result
@@ -44,7 +44,7 @@ def _begin_step(engine: Any) -> None:
     if heartbeats.has_owner:
         return
     # A script that loads only the weights keeps its own step, so the engine's 0 does not show that it started again.
-    is_real = engine.global_steps > 0 or not (checkpoints.has_loaded or heartbeats.has_earlier_steps())
+    is_real = engine.global_steps > 0 or not (checkpoints.loads.has_loaded or heartbeats.has_earlier_steps())
     heartbeats.begin_training(engine, engine.global_steps, is_real=is_real)
 
 
@@ -57,7 +57,11 @@ def _end_step(engine: Any) -> None:
 
 
 def _backward(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
-    if not is_compiling() and not checkpoints.has_stage and (heartbeats.is_owner(engine) or not heartbeats.has_owner):
+    if (
+        not is_compiling()
+        and not checkpoints.stages.is_running
+        and (heartbeats.is_owner(engine) or not heartbeats.has_owner)
+    ):
         pytorch.sample_loss(get_argument(args, kwargs, 0, "loss"))
     return original(engine, *args, **kwargs)
 
@@ -117,7 +121,7 @@ def _save_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, *
             return original(engine, *args, **kwargs)
     checkpoints.begin_save(path)
     _report_auxiliary_files(path)
-    with checkpoints.hiding_saves():
+    with checkpoints.nesting.hiding_saves():
         result = original(engine, *args, **kwargs)
     _uncommitted[id(engine)] = path, step
     return result
@@ -134,7 +138,7 @@ def _finish_decoupled_save(engine: Any, /, *_args: Any, **_kwargs: Any) -> None:
 
 
 def _load_checkpoint(original: Callable[..., Any], engine: Any, /, *args: Any, **kwargs: Any) -> Any:
-    with remote_files.listing_remote_files(), checkpoints.reading():
+    with remote_files.listing_remote_files(), checkpoints.loads.reading():
         result = original(engine, *args, **kwargs)
     _report_load(engine, result, args, kwargs)
     return result
@@ -147,8 +151,8 @@ def _report_load(engine: Any, result: Any, args: tuple[Any, ...], kwargs: dict[s
     directory = Path(result[0]).parent
     checkpoints.report_load(directory)
     if engine.optimizer is not None:
-        checkpoints.state.use_model(engine.optimizer, engine.module)
-    if not checkpoints.is_restored(directory):
+        checkpoints.verification.state.use_model(engine.optimizer, engine.module)
+    if not checkpoints.restored.contains(directory):
         return  # These settings are right for loading initial weights.
     for position, name, complete in (
         (3, "load_optimizer_states", True),
@@ -167,11 +171,11 @@ def _attach(module: Any) -> None:
     engine = module.DeepSpeedEngine
     # Unlike `step`, `_take_model_step` runs once per optimizer step, and also in the pipeline engine.
     for method, around in (("_take_model_step", _take_step), ("save_checkpoint", _save_checkpoint)):
-        checkpoints.require(NAME, engine, method)
+        checkpoints.findings.require(NAME, engine, method)
         wrap(engine, method, around)
     after_call(engine, "_commit_decoupled_checkpoint", _finish_decoupled_save)
     wrap(engine, "load_checkpoint", _load_checkpoint)
-    checkpoints.report_exports(engine, "save_16bit_model", 0, "save_dir")
+    checkpoints.exports.observe(engine, "save_16bit_model", 0, "save_dir")
     wrap(engine, "backward", _backward)
     for method in ("save_checkpoint", "save_16bit_model"):
         heartbeats.report_as_phase(engine, method, Phase.CHECKPOINT)

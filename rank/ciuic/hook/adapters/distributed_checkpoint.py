@@ -63,7 +63,7 @@ _asynchronous_saves: set[str] = set()
 def _attach_saver(module: Any) -> None:
     # `save` and `save_state_dict` both end in the private function, which torch 2.1 lacks.
     name = "_save_state_dict" if hasattr(module, "_save_state_dict") else "save_state_dict"
-    if checkpoints.require(NAME, module, name):
+    if checkpoints.findings.require(NAME, module, name):
         wrap(module, name, _save)
     wrap(module, "async_save", _save_asynchronously)
 
@@ -84,7 +84,7 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
                 return _save_rank_locally(original, kwargs)
             return original(*args, **kwargs)
     if path is None or os.path.normpath(path) in _asynchronous_saves:
-        with checkpoints.hiding_saves():  # Each shard is written with `torch.save`.
+        with checkpoints.nesting.hiding_saves():  # Each shard is written with `torch.save`.
             return original(*args, **kwargs)
     with checkpoints.saving(path, Scope.FILES):
         return original(*args, **kwargs)
@@ -154,13 +154,13 @@ def _attach_loader(module: Any) -> None:
 
 
 def _load_state_dict(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with checkpoints.reading(getattr(get_argument(args, kwargs, 1, "storage_reader"), "path", None)):
+    with checkpoints.loads.reading(getattr(get_argument(args, kwargs, 1, "storage_reader"), "path", None)):
         return original(*args, **kwargs)
 
 
 def _attach_reader(module: Any) -> None:
     wrap(getattr(module, "FileSystem", None), "create_stream", _open_stream)
-    if checkpoints.require(NAME, module.FileSystemReader, "read_data"):
+    if checkpoints.findings.require(NAME, module.FileSystemReader, "read_data"):
         wrap(module.FileSystemReader, "read_data", _read_data)
     wrap(module.FileSystemReader, "read_metadata", _read_metadata)
 
@@ -168,10 +168,10 @@ def _attach_reader(module: Any) -> None:
 def _is_rank_local(reader: Any) -> bool:
     """Return whether a reader's directory belongs to the restored automatic save, and has no common metadata."""
     directory = _get_local_path(getattr(reader, "path", None))
-    if directory is None or find_distributed() is None or not checkpoints.is_in_automatic_save(directory):
+    if directory is None or find_distributed() is None or not checkpoints.restored.is_in_automatic_save(directory):
         return False
     own = Path(directory, f"__{find_distributed().get_rank()}.metadata").resolve()
-    return own.exists() or str(own) in checkpoints.remote_files
+    return own.exists() or str(own) in checkpoints.restored.remote_files
 
 
 def _read_metadata(original: Callable[..., Any], reader: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -210,7 +210,7 @@ def _fetch_plan(directory: Path, locations: Any, plan: Any) -> dict[Any, Any]:
     ranges: dict[str, list[tuple[int, int]]] = {}
     for location in needed.values():
         ranges.setdefault(location.relative_path, []).append((location.offset, location.length))
-    fetched = checkpoints.fetch_ranges({str(directory / name): spans for name, spans in ranges.items()})
+    fetched = checkpoints.restored.fetch_ranges({str(directory / name): spans for name, spans in ranges.items()})
     if not fetched:
         return {}
     redirected = {}
@@ -247,7 +247,8 @@ class TorchtitanLoop:
         """Wrap the manager's `load`, which begins the stage. After a restart, it loads the restored checkpoint."""
         folder = _get_local_path(getattr(manager, "folder", None))
         reports_saves = all(
-            checkpoints.require(TORCHTITAN, type(manager), name) for name in ("_should_save", "_create_checkpoint_id")
+            checkpoints.findings.require(TORCHTITAN, type(manager), name)
+            for name in ("_should_save", "_create_checkpoint_id")
         )
         restored = checkpoints.begin_stage(TORCHTITAN, folder, reports_saves=reports_saves)
         _check_manager(manager)
@@ -331,7 +332,7 @@ class TorchtitanLoop:
         path = _find_checkpoint_path(manager, step, is_last)
         if path is not None:
             checkpoints.begin_save(path)
-        with checkpoints.hiding_saves():
+        with checkpoints.nesting.hiding_saves():
             result = original(manager, *args, **kwargs)
         if path is not None:
             if future := getattr(manager, "save_future", None):
@@ -380,7 +381,7 @@ def _get_random_state_file(checkpoint: Path) -> Path:
 
 def _write_random_state(checkpoint: Path) -> None:
     os.makedirs(checkpoint, exist_ok=True)  # noqa: PTH103 - `deferring_errors` covers this function
-    with checkpoints.hiding_saves():
+    with checkpoints.nesting.hiding_saves():
         sys.modules["torch"].save(saving.capture_random_state(), _get_random_state_file(checkpoint))
 
 
@@ -434,7 +435,7 @@ def _check_manager(manager: Any) -> None:
 
 def _attach_manager(module: Any) -> None:
     manager = getattr(module, "BaseCheckpointManager", None) or module.CheckpointManager
-    if all(checkpoints.require(TORCHTITAN, manager, name) for name in ("load", "save")):
+    if all(checkpoints.findings.require(TORCHTITAN, manager, name) for name in ("load", "save")):
         wrap(manager, "load", _loop.load)
         wrap(manager, "save", _loop.save)
     _attach_save_phases(module)

@@ -205,7 +205,7 @@ class _Session:
         checkpoints.begin_save(path)
         self._is_saving = True
         try:
-            with checkpoints.hiding_saves():
+            with checkpoints.nesting.hiding_saves():
                 result = original(trainer, *args, **kwargs)
         finally:
             self._is_saving = False
@@ -233,7 +233,7 @@ class _Session:
     def has_foreign_checkpoint(self, directory: str) -> bool:
         """Return whether a directory has a checkpoint that this run has neither written nor restored."""
         paths = [path.resolve() for path in Path(directory).glob("checkpoint-*")]
-        return any(path not in self._own_saves and not checkpoints.is_earlier_save(path) for path in paths)
+        return any(path not in self._own_saves and not checkpoints.restored.is_earlier_save(path) for path in paths)
 
     # --- Events ---
 
@@ -250,7 +250,7 @@ class _Session:
             return original(handler, *args, **kwargs)
         written = self._written
         self._written = None  # If a callback fails, the save never finishes.
-        with checkpoints.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
+        with checkpoints.nesting.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
             result = original(handler, *args, **kwargs)
         self._written = written
         self._finish_save()
@@ -300,7 +300,7 @@ class _Loop:
                 self.was_finished = 0 < state.max_steps <= state.global_step
                 self._restore_callbacks()
             self._offer()
-            checkpoints.state.check_load(self.trainer.optimizer)
+            checkpoints.verification.state.check_load(self.trainer.optimizer)
         elif event == "on_epoch_begin":  # A callback may have created its model in `on_train_begin`.
             _warn_about_second_model(self.trainer)
         elif event == "on_step_end":
@@ -586,7 +586,7 @@ def _has_whole_state(checkpoint: Path) -> bool:
     """Return whether the Trainer has saved a checkpoint with its optimizer, which DeepSpeed puts into
     `global_step<N>`."""
     has_optimizer = any(checkpoint.glob("*optimizer*")) or any(checkpoint.glob("global_step*"))
-    is_remote = str(checkpoint.resolve() / FSDP_OPTIMIZER_FILE) in checkpoints.remote_files
+    is_remote = str(checkpoint.resolve() / FSDP_OPTIMIZER_FILE) in checkpoints.restored.remote_files
     return (has_optimizer or is_remote) and (checkpoint / STATE_FILE).is_file()
 
 
@@ -637,7 +637,7 @@ def _warn_about_settings(arguments: Any) -> None:
             'The Trainer saves no checkpoints because save_strategy is "no".', 'Set it to "steps" and set save_steps.'
         )
     if getattr(arguments, "save_only_model", False):
-        checkpoints.rule_out_resume()
+        checkpoints.stages.rule_out_resume()
         checkpoints.warn(
             "A restart loses all steps, because the Trainer saves no optimizer with save_only_model.",
             "Remove that option.",
@@ -663,9 +663,9 @@ def _attach(module: Any) -> None:
     session = _Session()
     trainer = module.Trainer
     handler = getattr(module, "CallbackHandler", None)
-    checkpoints.require(NAME, trainer, "train")
-    has_events = checkpoints.require(NAME, handler, "call_event")
-    session.reports_saves = checkpoints.require(NAME, trainer, "_save_checkpoint") and has_events
+    checkpoints.findings.require(NAME, trainer, "train")
+    has_events = checkpoints.findings.require(NAME, handler, "call_event")
+    session.reports_saves = checkpoints.findings.require(NAME, trainer, "_save_checkpoint") and has_events
     wrap(trainer, "train", session.train)
     wrap(trainer, "get_batch_samples", session.get_batch_samples)
     wrap(module, "skip_first_batches", session.skip_first_batches)
@@ -690,7 +690,7 @@ def _attach(module: Any) -> None:
 def _save_model(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Claim the files of an exported model. They are no save, because no training can resume from them."""
     directory = get_argument(args, kwargs, 0, "output_dir") or getattr(trainer.args, "output_dir", None)
-    with checkpoints.writing(directory), checkpoints.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
+    with checkpoints.writing(directory), checkpoints.nesting.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
         return original(trainer, *args, **kwargs)
 
 
@@ -700,7 +700,7 @@ def _save_results(original: Callable[..., Any], trainer: Any, /, *args: Any, **k
 
 
 def _attach_exporter(class_name: str, module: Any) -> None:
-    checkpoints.report_exports(getattr(module, class_name, None), "save_pretrained", 0, "save_directory")
+    checkpoints.exports.observe(getattr(module, class_name, None), "save_pretrained", 0, "save_directory")
 
 
 def _report_load(_trainer: Any, /, *args: Any, **_kwargs: Any) -> None:
@@ -724,7 +724,7 @@ def _load_weights(original: Callable[..., Any], trainer: Any, /, *args: Any, **k
     model = get_argument(args, kwargs, 1, "model") or trainer.model
 
     def complete(result: Any) -> None:
-        if result.missing_keys and result.unexpected_keys and checkpoints.is_restored(path):
+        if result.missing_keys and result.unexpected_keys and checkpoints.restored.contains(path):
             result = _load_converted(model, path, result) or result
         if warn is not None:
             warn(result)

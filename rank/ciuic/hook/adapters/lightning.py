@@ -192,7 +192,7 @@ class _Session:
         if not _is_local(path) or not self._has_stage:
             return original(trainer, *args, **kwargs)
         checkpoints.begin_save(path)
-        with checkpoints.hiding_saves():
+        with checkpoints.nesting.hiding_saves():
             result = original(trainer, *args, **kwargs)
         self._written.append(_File(path, not get_argument(args, kwargs, 1, "weights_only")))
         if self._loop is not None and self._written[-1].is_resumable:
@@ -260,7 +260,7 @@ class _Session:
             heartbeats.report_total_steps(getattr(trainer, "max_steps", 0))
             if self._loop is not None and self._loop.trainer is trainer:
                 self._loop.offer()
-                checkpoints.state.check_load(trainer.optimizers[0])
+                checkpoints.verification.state.check_load(trainer.optimizers[0])
         elif event == "on_train_batch_start" and heartbeats.is_owner(trainer):
             checkpoints.consume_batch(args[0])
         elif event == "on_train_batch_end" and heartbeats.is_owner(trainer):
@@ -631,9 +631,9 @@ def _attach(module: Any) -> None:
     trainer = module.Trainer
     call = getattr(module, "call", None)
     connector = getattr(module, "_CheckpointConnector", None)
-    has_events = checkpoints.require(NAME, call, "_call_callback_hooks")
-    session.reports_saves = checkpoints.require(NAME, trainer, "save_checkpoint") and has_events
-    checkpoints.require(NAME, connector, "_restore_modules_and_callbacks")
+    has_events = checkpoints.findings.require(NAME, call, "_call_callback_hooks")
+    session.reports_saves = checkpoints.findings.require(NAME, trainer, "save_checkpoint") and has_events
+    checkpoints.findings.require(NAME, connector, "_restore_modules_and_callbacks")
     wrap(trainer, "_run", session.run)
     wrap(connector, "_restore_modules_and_callbacks", session.restore)
     wrap(connector, "restore_callbacks", session.restore_callbacks)

@@ -178,7 +178,7 @@ class PendingSave:
         self._path = path
         self._step: int | None = step
         self._scope = Scope.RANK
-        if not checkpoints.has_stage:  # The program owns its loop, and may add files.
+        if not checkpoints.stages.is_running:  # The program owns its loop, and may add files.
             self._step = None
             self._scope = Scope.FILES
         self._unfinished_parts = 1
@@ -188,7 +188,7 @@ class PendingSave:
         checkpoints.report_written(*map(self._path.with_name, (*_POINTER_NAMES, "args.json", "energon")))
         PendingSave.current = self
         try:
-            with checkpoints.hiding_saves():
+            with checkpoints.nesting.hiding_saves():
                 result = function(*args, **kwargs)
         finally:
             PendingSave.current = None
@@ -214,9 +214,9 @@ def _attach_asynchronous_saves(module: Any) -> None:
 
 
 def _can_observe_saves(settings: Settings, owner: object, scheduler_module: object) -> bool:
-    if settings.get("async_save") and not checkpoints.require(NAME, scheduler_module, "schedule_async_save"):
+    if settings.get("async_save") and not checkpoints.findings.require(NAME, scheduler_module, "schedule_async_save"):
         return False
-    return not settings.get("custom_manager_class") and checkpoints.require(NAME, owner, "save_checkpoint")
+    return not settings.get("custom_manager_class") and checkpoints.findings.require(NAME, owner, "save_checkpoint")
 
 
 def _attach_checkpointing(module: Any) -> None:
@@ -340,7 +340,7 @@ class MegatronLoop:
         self._begin_stage()
         with checkpoints.loading("load_checkpoint"):
             result = original(*args, **kwargs)
-        self._is_prepared = checkpoints.require(self.name, sys.modules[self.training], "training_log")
+        self._is_prepared = checkpoints.findings.require(self.name, sys.modules[self.training], "training_log")
         return result
 
     @guarded
@@ -348,7 +348,7 @@ class MegatronLoop:
         """Begin the stage before the model is set up, and point Megatron's settings at the restored checkpoint."""
         settings = self._settings
         module = sys.modules.get(self.checkpointing, self.checkpointing)
-        if settings.get("skip_train") or checkpoints.has_stage:
+        if settings.get("skip_train") or checkpoints.stages.is_running:
             return
         save = settings.get("save")
         load = settings.get("load")
@@ -562,7 +562,7 @@ def _mark_attempt(*_args: object, **_kwargs: object) -> None:
 
 
 def _attach_training(module: Any) -> None:
-    if not checkpoints.require(NAME, module, "setup_model_and_optimizer"):
+    if not checkpoints.findings.require(NAME, module, "setup_model_and_optimizer"):
         return
     loop = MegatronLoop()
     wrap(module, "setup_model_and_optimizer", loop.set_up)
@@ -622,9 +622,9 @@ def _attach_swift(module: Any) -> None:
     trainer = module.BaseMegatronTrainer
     if not hasattr(trainer, "call_event") and _TRAINING in sys.modules:
         return  # Older versions run Megatron's own loop.
-    if checkpoints.require(SWIFT, trainer, "_load_checkpoint"):
+    if checkpoints.findings.require(SWIFT, trainer, "_load_checkpoint"):
         wrap(trainer, "_load_checkpoint", _load_swift_checkpoint)
-    if checkpoints.require(SWIFT, trainer, "call_event"):
+    if checkpoints.findings.require(SWIFT, trainer, "call_event"):
         before_call(trainer, "call_event", _on_swift_event)
     wrap(trainer, "save_checkpoint", _save_swift_checkpoint)
     wrap(trainer, "train", _train_swift)

@@ -92,7 +92,7 @@ class _StepCounter:
             return
         # With a closure, as in Lightning, the first backward pass is part of the step.
         if self._has_backward or get_argument(args, kwargs, 1, "closure") is not None:
-            checkpoints.begin_update(optimizer)
+            checkpoints.verification.begin_update(optimizer)
         if self._is_training:
             divergence.check_weights(optimizer, heartbeats.step)
 
@@ -145,7 +145,7 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return original(*args, **kwargs)
     with checkpoints.saving(path, Scope.FILES, names_directory=False, content=content):
         result = original(*args, **kwargs)
-    if checkpoints.has_unwatched_saves:
+    if checkpoints.directories.has_unwatched_saves:
         unwatched_saves.note_save(path, heartbeats.step)
     return result
 
@@ -155,7 +155,11 @@ def _is_new_file_of_script(file: object) -> bool:
 
     Libraries write their shards in other threads or processes.
     """
-    if not heartbeats.step or checkpoints.has_stage or threading.current_thread() is not threading.main_thread():
+    if (
+        not heartbeats.step
+        or checkpoints.stages.is_running
+        or threading.current_thread() is not threading.main_thread()
+    ):
         return False
     return isinstance(file, io.BufferedWriter) and file.seekable() and file.tell() == 0
 
@@ -167,11 +171,11 @@ def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return original(*args, **kwargs)
     args, kwargs = replace_argument(args, kwargs, 0, "f", remote_files.fetch_file(source))
     path = source if isinstance(source, (str, os.PathLike)) else getattr(source, "name", None)
-    with checkpoints.reading(path):
+    with checkpoints.loads.reading(path):
         result = original(*args, **kwargs)
     if isinstance(path, (str, os.PathLike)):
         checkpoints.report_load(path)
-        if checkpoints.has_unwatched_saves:
+        if checkpoints.directories.has_unwatched_saves:
             unwatched_saves.note_load(path, heartbeats.step)
     return result
 
@@ -187,7 +191,7 @@ def _save_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any
 
 def _load_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     path = get_argument(args, kwargs, 0, "filename")
-    with checkpoints.reading(path):
+    with checkpoints.loads.reading(path):
         tensors = original(*args, **kwargs)
     checkpoints.report_load(path)
     return tensors

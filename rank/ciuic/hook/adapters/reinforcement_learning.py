@@ -198,9 +198,9 @@ def _read_setting(owner: Any, *paths: str) -> Any:
 
 
 def _attach_verl(trainer: Any) -> None:
-    if checkpoints.require(VERL, trainer, "_load_checkpoint"):
+    if checkpoints.findings.require(VERL, trainer, "_load_checkpoint"):
         wrap(trainer, "_load_checkpoint", _load_verl)
-    if checkpoints.require(VERL, trainer, "_save_checkpoint"):
+    if checkpoints.findings.require(VERL, trainer, "_save_checkpoint"):
         wrap(trainer, "_save_checkpoint", _save_verl)
     after_call(trainer, "fit", _end_verl_loop)
     heartbeats.report_as_phase(trainer, "_save_checkpoint", Phase.CHECKPOINT)
@@ -215,7 +215,7 @@ def _attach_tracking(module: Any) -> None:
         if 0 < _loop.total_steps <= step and not _loop.unfinished_saves and not _loop.is_rank:
             _loop.end()
 
-    if checkpoints.require(VERL, module.Tracking, "log"):
+    if checkpoints.findings.require(VERL, module.Tracking, "log"):
         before_call(module.Tracking, "log", report)
 
 

@@ -27,14 +27,14 @@ def fetch_file(path: Any) -> Any:
     """Return the path of a local copy if `path` is a remote file, and otherwise `path`. Raises ConnectionError."""
     if not isinstance(path, (str, Path)) or os.path.lexists(path):
         return path
-    return checkpoints.fetch_ranges({str(path): [WHOLE_FILE]}).get(str(path), path)
+    return checkpoints.restored.fetch_ranges({str(path): [WHOLE_FILE]}).get(str(path), path)
 
 
 @contextmanager
 def listing_remote_files() -> Iterator[None]:
     """Make `os.path.exists`, `isfile` and `glob.glob` find the remote files during a block that reads them with
     `torch.load`."""
-    remote = checkpoints.remote_files
+    remote = checkpoints.restored.remote_files
     local_glob = glob.glob
 
     def check(check_locally: Callable[[Any], bool], path: Any) -> bool:

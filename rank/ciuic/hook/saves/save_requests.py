@@ -169,12 +169,12 @@ class SaveRequests:
                 saved.
             automatic_obstacle: The same, if a setting rules out automatic saves.
         """
-        automatic_obstacle = automatic_obstacle or checkpoints.resume_obstacle  # Only the hook can load such a save.
+        automatic_obstacle = automatic_obstacle or checkpoints.resume.obstacle  # Only the hook can load such a save.
         if automatic_obstacle is not None:
             saver = replace(saver, save_automatically=None)
         self._loop = None
         self._loop_count = self._loop_count + 1
-        if checkpoints.is_follower or _read_orders() is None:
+        if checkpoints.stages.is_follower or _read_orders() is None:
             return
         meetings = _open_meetings(saver, f"ciuic/saves/{os.environ.get(ATTEMPT)}/{self._loop_count}")
         if meetings is None:
@@ -197,7 +197,7 @@ class SaveRequests:
     def decline(self, cause: str, remedy: str) -> None:
         """Record why the loop that begins makes only its own saves. Both texts are complete sentences."""
         self._loop = None
-        if not checkpoints.is_follower and _read_orders() is not None:
+        if not checkpoints.stages.is_follower and _read_orders() is not None:
             self._publish(stop=StopSave.IMPOSSIBLE, accepts_requests=False, limitation=Finding(cause, remedy))
 
     @guarded
@@ -224,7 +224,7 @@ class SaveRequests:
         loop = self._loop
         if loop is None:
             return
-        job_step = checkpoints.to_job_step(step)
+        job_step = checkpoints.stages.to_job_step(step)
         try:
             decision = loop.decide(job_step, is_resumable)
         except Exception as error:  # noqa: BLE001 - the script must run even if the hook cannot
@@ -276,7 +276,7 @@ class _Loop:
         if is_first_step and self._saver.save_automatically is not None:
             self._begin_schedule(step, now)
         schedule = self._schedule
-        if schedule is not None and checkpoints.has_saved_step(step):
+        if schedule is not None and checkpoints.saves.has_saved_step(step):
             schedule.record_own_save(now)
 
         wants_stop = orders.is_stopping and not orders.is_released and not self._has_stopped
@@ -319,7 +319,7 @@ class _Loop:
         votes = {
             "stop": wants_stop,
             "request": request_id,
-            "has saved": checkpoints.has_saved_step(step),
+            "has saved": checkpoints.saves.has_saved_step(step),
             "no automatic": not self._has_room(),
             "user hook": self._find_user_hook(),
             "prefers automatic": self._orders.prefers_automatic,
@@ -470,10 +470,10 @@ class _Loop:
         try:
             directory.mkdir(parents=True, exist_ok=True)
             _delete_older_saves(directory.parents[1])
-            checkpoints.read_state()
+            checkpoints.verification.read_state()
             pooling = pooled_writer.pooling(directory, directory.parents[1] / records.POOL_DIR)
             rank_local = rank_local_saves.allowing(is_periodic and self._saver.allows_rank_local)
-            with checkpoints.hiding_saves(), pooling, rank_local:
+            with checkpoints.nesting.hiding_saves(), pooling, rank_local:
                 path = self._saver.save_automatically(directory)
         except Exception as error:  # noqa: BLE001 - the script has not asked for this save
             votes = {"error": f"{error!r}"[:MAX_ERROR_CHARACTERS]}
@@ -490,8 +490,8 @@ class _Loop:
             step,
             str(directory),
             str(path),
-            checkpoints.stage_identity,
-            checkpoints.describe_state(),
+            checkpoints.stages.identity,
+            checkpoints.verification.describe_state(),
             is_rank_local=rank_local_saves.was_used,
         )
         self._publish(automatic=save, automatic_error="", has_long_pauses=pooled_writer.has_fallen_back)

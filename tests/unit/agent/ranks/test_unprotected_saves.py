@@ -24,7 +24,7 @@ class Pod:
         self.events = CheckpointEvents()
         self.model = torch.nn.Linear(4, 4)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
-        self.events.begin_update(self.optimizer)
+        self.events.verification.begin_update(self.optimizer)
         self._saves = UnprotectedSaves()
         self._step = 0
 
@@ -101,7 +101,7 @@ def test_export_is_named_if_it_has_weights(pod: Pod, name: str, is_named: bool) 
 def test_caches_volumes_and_parts_of_automatic_saves_are_not_named(pod: Pod) -> None:
     pod.save("home/features.pt", {"features": torch.zeros(100, 4)})
     pod.save("volume/last.pt")
-    with pod.events.hiding_saves(), pod.events.writing(pod.base / "automatic"):
+    with pod.events.nesting.hiding_saves(), pod.events.writing(pod.base / "automatic"):
         pod.save("automatic/model.safetensors")
     assert not pod.poll(has_succeeded=True)
 

@@ -80,9 +80,9 @@ class Script:
         """
         checkpoint = self.events.begin_stage("Trainer", self.base / directory, [setting], **options)
         stage = TrainingStage(**self.read()["stages"][-1])
-        step = self.events.to_job_step(10)
+        step = self.events.stages.to_job_step(10)
         self.events.report_first_step(step if checkpoint else stage.offset)
-        self.events.note_step(step)
+        self.events.stages.note_step(step)
         self._saved[stage.identity] = replace(stage, checkpoint=f"{stage.directory}/10", step=step)
         if finishes:
             self.events.end_stage()
@@ -316,7 +316,7 @@ def test_only_the_batches_after_a_resume_and_after_a_save_are_read(
         script.train("out", finishes=False)
         for step in range(11, 16):
             script.events.consume_batch(step)
-            script.events.note_step(step)
+            script.events.stages.note_step(step)
             if step == 12:
                 with script.events.saving(script.base / "out/12", Scope.RANK, step=step):
                     pass
@@ -396,7 +396,7 @@ def test_error_must_come_from_the_injected_load(script: Script, place: str) -> N
     script.restart()
     script.events.begin_stage("Trainer", script.base / "out", [0])
     script.events.report_first_step(10)
-    script.events.note_step(11 if place == "after a step" else 10)
+    script.events.stages.note_step(11 if place == "after a step" else 10)
     with pytest.raises(KeyError), script.events.loading("restore" if place == "other function" else "load"):
         load()
     assert bool(script.read()["load_error"]) == (place == "loader")

@@ -9,7 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from ciuic.hook.checkpoints import CheckpointEvents
+from ciuic.hook.checkpoints.restored import RestoredCheckpoint
+from ciuic.hook.checkpoints.verification import Verification
 from ciuic.hook.patching import wrap
 from ciuic.hook.saves import save_requests
 
@@ -54,17 +55,17 @@ def test_error_of_a_signal_handler_reaches_the_program() -> None:
 
 
 def test_wrong_weights_stop_the_program() -> None:
-    events = Mock(_compare_state=lambda *_: "The weights differ.")
+    verification = Mock(_compare_state=lambda *_: "The weights differ.")
     with pytest.raises(RuntimeError, match="The weights differ"):
-        build_wrapper(lambda: None, lambda _: CheckpointEvents.begin_update(events, None))()
+        build_wrapper(lambda: None, lambda _: Verification.begin_update(verification, None))()
 
 
 def test_failed_download_reaches_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ciuic.hook.checkpoints.get_attempt_dir", lambda: None)
+    monkeypatch.setattr("ciuic.hook.checkpoints.restored.get_attempt_dir", lambda: None)
     monkeypatch.setattr("ciuic.ipc.processes.ask", Mock(return_value=None))
-    events = Mock(remote_files={"/shard"})
+    restored = Mock(remote_files={"/shard"})
     with pytest.raises(ConnectionError):
-        build_wrapper(lambda: None, lambda _: CheckpointEvents.fetch_ranges(events, {"/shard": [(0, 1)]}))()
+        build_wrapper(lambda: None, lambda _: RestoredCheckpoint.fetch_ranges(restored, {"/shard": [(0, 1)]}))()
 
 
 def test_error_of_a_requested_save_reaches_the_program() -> None:

@@ -17,7 +17,7 @@ from ciuic.hook import pending_files
 from ciuic.hook.checkpoints import checkpoints
 pending_files.NOTICE_SECONDS = 0
 pending_files.pending_files.install(lambda: print("waiting", flush=True))
-checkpoints._wait_for_agent = lambda seconds: None
+checkpoints.record.wait_for_agent = lambda seconds: None
 """
 
 

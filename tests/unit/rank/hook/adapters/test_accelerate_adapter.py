@@ -12,7 +12,9 @@ from ciuic.hook.adapters import accelerate
 @pytest.fixture
 def consumed(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     batches: list[object] = []
-    monkeypatch.setattr(accelerate, "checkpoints", MagicMock(has_stage=False, consume_batch=batches.append))
+    monkeypatch.setattr(
+        accelerate, "checkpoints", MagicMock(stages=MagicMock(is_running=False), consume_batch=batches.append)
+    )
     monkeypatch.setattr(accelerate, "pytorch", MagicMock())
     return batches
 

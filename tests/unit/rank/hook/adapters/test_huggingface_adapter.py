@@ -15,8 +15,8 @@ PATH = Path("out/checkpoint-4")
 
 @pytest.fixture
 def events(monkeypatch: pytest.MonkeyPatch) -> MagicMock:
-    recorder: MagicMock = create_autospec(CheckpointEvents, instance=True)
-    recorder.hiding_saves.return_value.__exit__.return_value = False
+    recorder: MagicMock = create_autospec(CheckpointEvents())
+    recorder.nesting.hiding_saves.return_value.__exit__.return_value = False
     monkeypatch.setattr(huggingface, "checkpoints", recorder)
     monkeypatch.setattr(huggingface, "heartbeats", MagicMock())
     return recorder
@@ -57,7 +57,7 @@ def test_later_saves_follow_the_schedule_and_the_limit(
 
 
 def test_only_a_checkpoint_of_another_run_is_foreign(events: MagicMock, tmp_path: Path) -> None:
-    events.is_earlier_save.side_effect = lambda path: path.name == "checkpoint-2"
+    events.restored.is_earlier_save.side_effect = lambda path: path.name == "checkpoint-2"
     session = huggingface._Session()
     trainer = make_trainer()
     trainer.args.output_dir = str(tmp_path)

@@ -1,0 +1,95 @@
+"""Tells the agent where the job writes, and tells the hook which paths outlive the pod.
+
+There are three sets of directories, and each contains the one before it:
+
+- *Checkpoint* directories are the job's `checkpoint.directory`, those of the stages, and those discovered around saves.
+- *Watched* directories add the mirrored working directory. The agent gets reports only about paths in them.
+- *Protected* directories add the persistent volumes.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from ciuic.ipc.checkpoint_directory import list_stage_directories
+from ciuic.protocol.variables import DIRECTORY_ENV
+
+from ..patching import guarded
+from .paths import PathLike, is_below, resolve
+from .record import MAX_ENTRIES, STAGE_TIMEOUT_SECONDS, Record
+from .stages import Stages
+
+MAX_WRITTEN = 256
+
+
+class Directories:
+    """The directories that the job keeps, and the paths that this process has written in them."""
+
+    def __init__(self, record: Record, stages: Stages) -> None:
+        self._record = record
+        self._stages = stages
+
+    @property
+    def has_unwatched_saves(self) -> bool:
+        """Whether a plain loop on one machine saves without any directory that the agent watches."""
+        is_on_machine = "/" in self._record.briefing.persistent_paths
+        return is_on_machine and not self._stages.is_running and not self._list_watched()
+
+    def is_watched(self, path: str) -> bool:
+        """Return whether a resolved path is in a checkpoint directory or in the mirrored working directory."""
+        return is_below(path, self._list_watched())
+
+    def list_protected(self) -> list[str]:
+        """Return the resolved directories whose files outlive the pod."""
+        return [*self._list_watched(), *map(resolve, self._record.briefing.persistent_paths)]
+
+    def discover(self, save: str) -> None:
+        """Add a checkpoint directory around the resolved path of a save, unless the job or the stage has one."""
+        if is_below(save, self._list_checkpoint_directories()):
+            return
+        directory = resolve(_choose_directory(Path(save)))
+        known = self._record.observations.directories
+        if os.environ.get(DIRECTORY_ENV) or self._stages.directory:
+            return
+        if not is_below(directory, self._list_checkpoint_directories()) and len(known) < MAX_ENTRIES:
+            self._record.update(directories=(*known, directory))
+            self._record.wait_for_agent(STAGE_TIMEOUT_SECONDS)
+
+    @guarded
+    def report_written(self, *paths: PathLike) -> None:
+        """Report those of the paths that are in a watched directory as written by the job."""
+        # A path may itself be a link, so only its directory is resolved.
+        absolute = (str(path.absolute().parent.resolve() / path.name) for path in map(Path, paths))
+        with self._record.lock:
+            written = self.list_written_with(list(filter(self.is_watched, absolute)))
+            if self._record.is_enabled and written != self._record.observations.written:
+                self._record.update(written=written)
+
+    def list_written_with(self, paths: Sequence[str]) -> tuple[str, ...]:
+        """Return the written paths with these added, for the caller's update of the record."""
+        return tuple(dict.fromkeys((*self._record.observations.written, *paths)))[-MAX_WRITTEN:]
+
+    def _list_checkpoint_directories(self) -> list[str]:
+        observations = self._record.observations
+        stage_directories = list_stage_directories(observations.stages)
+        directories = (os.environ.get(DIRECTORY_ENV), *stage_directories, *observations.directories)
+        return [resolve(directory) for directory in directories if directory]
+
+    def _list_watched(self) -> list[str]:
+        workspace = self._record.briefing.workspace
+        return self._list_checkpoint_directories() + ([resolve(workspace)] if workspace else [])
+
+
+def _choose_directory(save: Path) -> Path:
+    """Return the directory in which the later saves are expected too. The job owns only what it writes there."""
+    directory = save
+    # The number in a directory's name may be a step, as in step-100/model.
+    for parent in list(save.parents)[:2]:
+        may_change = directory == save or any(map(str.isdecimal, directory.name))
+        is_usable = parent != parent.parent and (not parent.exists() or os.access(parent, os.W_OK))
+        if not may_change or not is_usable or os.path.ismount(directory):
+            break
+        directory = parent
+    return directory

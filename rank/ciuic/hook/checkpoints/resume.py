@@ -1,0 +1,145 @@
+"""Decides whether a training may resume from the restored checkpoint, and acts if it starts over instead.
+
+`training_stages` finds the restored stage that a new one continues. `Resume.choose_checkpoint` then has three outcomes:
+
+- The stage gets that stage's checkpoint.
+- The stage is *refused* its progress, with a cause and a remedy.
+- The stage is another training. If it begins in the place of an unfinished one, that one is *displaced*.
+
+A script may still load a checkpoint by itself. So a refusal, or a displacement within one directory, is reported only
+when the first step shows that the stage has started over. If the job must resume, the process then ends.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from ciuic.ipc.checkpoint_directory import TrainingStage
+from ciuic.protocol.records import Finding
+
+from ..patching import log
+from ..training_stages import CauseAndRemedy, NewStage, describe_other_training
+from .findings import Findings
+from .paths import is_below, resolve
+from .record import Record
+from .stages import Stages
+
+
+class Resume:
+    """What was decided about the resume of the running stage."""
+
+    def __init__(self, record: Record, stages: Stages, findings: Findings) -> None:
+        self._record = record
+        self._stages = stages
+        self._findings = findings
+        self.reset()
+
+    def reset(self) -> None:
+        self.obstacle: CauseAndRemedy | None = None
+        """The cause and the remedy if no checkpoint of the running stage will be loaded for it."""
+        self.refusal: CauseAndRemedy | None = None
+        """The cause and the remedy if the running stage was not given the progress that an earlier attempt saved."""
+        self.is_requested = False
+        """Whether the script has itself asked for a checkpoint."""
+        self.injected: str | None = None
+        """The checkpoint that the running stage was given, unless the script has asked for the same one."""
+        self._has_checkpoint = False
+        self._displaced: TrainingStage | None = None
+        """The unfinished stage in whose place the running one is about to train."""
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether the running stage was given a checkpoint, and has not completed a step since."""
+        return self._has_checkpoint and not self._stages.has_stepped
+
+    def choose_checkpoint(
+        self, new: NewStage, *, is_trial: bool, has_whole_state: Callable[[Path], bool], obstacle: CauseAndRemedy | None
+    ) -> str | None:
+        """Return the checkpoint that a new stage may load, and remember the cause if its progress is refused.
+
+        The options are those of `checkpoints.begin_stage`.
+        """
+        previous = new.previous
+        self.obstacle = new.find_resume_obstacle((*self._record.observations.stages, new.stage)) or obstacle
+        self.refusal = None
+        if previous is not None and (previous.checkpoint is not None or previous.step > previous.offset):
+            self.refusal = self.obstacle or new.find_checkpoint_problem(has_whole_state)
+            return None if self.refusal else previous.checkpoint
+        if is_trial and self._record.briefing.stages:  # The progress of the earlier trials is lost.
+            self.refusal = self.obstacle
+        return None
+
+    def check_other_training(self, new: NewStage, requested: object) -> None:
+        """Remember the unfinished stage that a new one displaces, and report it now if their directories differ."""
+        self._displaced = displaced = new.find_displaced_stage() if self.obstacle is None else None
+        if displaced is None or new.stage.directory == displaced.directory:
+            return
+        paths = [path for path in (displaced.directory, displaced.checkpoint) if path]
+        if isinstance(requested, (str, os.PathLike)) and is_below(resolve(requested), paths):
+            self._displaced = None  # The script continues that training in a new directory.
+        else:
+            self._report_other_training(new.stage)  # The agent has not seen the other directory yet.
+
+    def begin_stage(self, framework: str, checkpoint: str | None, requested: object) -> None:
+        """Remember which checkpoint the stage is given, and whether that is the script's own choice."""
+        self._has_checkpoint = checkpoint is not None
+        self.injected = None
+        self.is_requested = bool(requested) and not self._record.briefing.automatic_directory
+        if checkpoint is not None:
+            log(f"resuming {framework} from {checkpoint}")
+            if not self.is_requested or _is_other_checkpoint(requested, checkpoint):
+                self.injected = checkpoint
+
+    def end_stage(self) -> None:
+        self._has_checkpoint = False
+
+    def report_start_over(self, stage: TrainingStage) -> None:
+        """Report the progress that a stage loses by training from its beginning, if there is any."""
+        if self.refusal is not None:
+            self._findings.add(Finding(*self.refusal, affects_resume=True))
+            if self.obstacle is None:  # A search or a sweep is meant to begin new trainings.
+                self.refuse_to_start_over()
+        self._report_other_training(stage)
+
+    def check_restored_step(self, completed: int) -> None:
+        """End a plain loop that must resume, if it says that it continues from step 0."""
+        if not completed and not self._stages.is_running and not self._stages.has_stepped:
+            self.refuse_to_start_over()
+
+    def refuse_to_start_over(self) -> None:
+        """End a process that was started to continue from a checkpoint, before it can save over that checkpoint."""
+        briefing = self._record.briefing
+        if not briefing.must_resume or not briefing.step:
+            return
+        self._record.update(has_ignored_checkpoint=True)
+        self._record.wait_for_report()
+        with suppress(Exception):
+            sys.stdout.flush()
+        os._exit(1)  # The script could catch an exception, and save.
+
+    def _report_other_training(self, stage: TrainingStage) -> None:
+        """End a training that begins in the place of the unfinished one. Where that is not allowed, warn about it."""
+        displaced = self._displaced
+        if displaced is None:
+            return
+        self._displaced = None
+        cause = describe_other_training(displaced, stage)
+        self._record.update(other_training=cause)
+        self.refuse_to_start_over()
+        remedy = "It starts over. To let it continue, give each start the same output directory and settings."
+        self._findings.add(Finding(cause, remedy, affects_resume=True))
+        self._stages.mark_abandoned(displaced)
+
+
+def _is_other_checkpoint(requested: object, checkpoint: str) -> bool:
+    """Return whether a script has named another path.
+
+    Values such as True and "last" stand for the newest checkpoint.
+    """
+    if not isinstance(requested, (str, os.PathLike)):
+        return False
+    return os.access(requested, os.F_OK) and resolve(requested) != checkpoint
