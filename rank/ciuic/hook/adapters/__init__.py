@@ -18,11 +18,11 @@ from . import (
     distributed_checkpoint,
     huggingface,
     lightning,
-    megatron,
     pytorch,
     reinforcement_learning,
 )
 from .adapter import BuiltInAdapter
+from .megatron import bridge, megatron_lm, swift
 
 ADAPTERS: tuple[BuiltInAdapter, ...] = (
     pytorch.ADAPTER,
@@ -33,9 +33,9 @@ ADAPTERS: tuple[BuiltInAdapter, ...] = (
     distributed_checkpoint.ADAPTER,
     distributed_checkpoint.TORCHTITAN_ADAPTER,
     reinforcement_learning.VERL_ADAPTER,
-    megatron.ADAPTER,
-    megatron.BRIDGE_ADAPTER,
-    megatron.SWIFT_ADAPTER,
+    megatron_lm.ADAPTER,
+    bridge.ADAPTER,
+    swift.ADAPTER,
 )
 """The built-in adapters. The agent reads their rules about files, and never loads an adapter from a user's package."""
 
