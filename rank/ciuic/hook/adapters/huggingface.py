@@ -135,7 +135,7 @@ class _Session:
             reports_saves=self.reports_saves and arguments.save_strategy != "no",
             is_trial=trial is not None,
             has_whole_state=lambda path: _has_whole_state(path) and not lacks_state,
-            # DeepSpeed reads most files.
+            # DeepSpeed reads most files of its checkpoint itself, so the Trainer's refusal does not stop a resume.
             obstacle=None if getattr(trainer, "is_deepspeed_enabled", False) else obstacle,
         )
         if obstacle is not None:
