@@ -1,152 +1,68 @@
-"""Describes the interfaces that must stay compatible between releases, and compares them with the recorded baseline.
+"""Records the interfaces of the current commit as the baseline, unless that would hide a break.
 
-They are the stored checkpoints, what the pods of a running job exchange with the operator, and what an agent exchanges
-with the trainer of a pinned image. The CRDs are alpha and may change.
+`tests/contract/test_baseline.py` allows only additions to the baseline, and the upgrade test starts from its commit.
+`python -m tools.baseline` compares the description from `interfaces.py` with the recorded one before it replaces it:
 
-`python -m tools.baseline` records the current commit as the baseline. `tests/contract/test_baseline.py` then allows
-only additions, and the upgrade test starts from that commit. See docs/design/tenants-and-upgrades.md.
+- An addition is recorded.
+- A changed default, and any change of a format whose number was raised, are recorded if the golden tests pass.
+- Every other change is refused.
 
-A description maps the path of each field, such as `wire.config.nodes`, to its facts: the JSON Schema keywords that
-constrain it. Class names do not appear, so they can change freely.
+See "Change an interface" in CONTRIBUTING.md.
 """
 
-import dataclasses
 import json
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, get_args
+from typing import NamedTuple
+from xml.etree import ElementTree
 
-import msgspec
-
-from ciuic.ipc import TRAINER_FORMAT, fork_points, progress
-from ciuic.ipc.messages import RankMessage
-from ciuic.ipc.processes import ProcessRecord
-from ciuic.ipc.rank_env import RankEnv
-from ciuic_api import records
-from ciuic_api.spec.fingerprint import build_fingerprint
-from ciuic_api.spec.job import JobSpec
-from ciuic_api.training.compatibility import build_compatibility_key
-from ciuic_api.training.model import Preset
-from ciuic_api.wire import messages
-from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.lineage import Attempt
-from ciuic_store.manifest import Manifest, RunMetadata
-from ciuic_store.parts import CheckpointPart
-from ciuic_store.pins import Pin
-
-Facts = dict[str, Any]
-Description = dict[str, Facts]
+from tools.interfaces import (
+    DEFAULT_PREFIXES,
+    FIXED_FACTS,
+    FORMATS,
+    LOWER_LIMITS,
+    STRICT_PREFIXES,
+    UPPER_LIMITS,
+    Description,
+    Facts,
+    describe_interfaces,
+)
 
 ROOT = Path(__file__).resolve().parents[1]
 BASELINE_FILE = ROOT / "tests/golden/baseline.json"
-
-STRUCTS: dict[str, Any] = {
-    "wire.report": messages.Report,
-    "wire.directive": messages.Directive,
-    "wire.config": AgentConfig,
-    "record.spec": records.AcceptedSpec,
-    "store.manifest": Manifest,
-    "store.run": RunMetadata,
-    "store.part": CheckpointPart,
-    "store.attempt": Attempt,
-    "store.owner": messages.Owner,
-    "store.pin": Pin,
-    # A breaking change of these also needs a new TRAINER_FORMAT.
-    "trainer.process": ProcessRecord,
-    "trainer.fork": fork_points.Request,
-    **{f"trainer.message.{kind.__name__}": kind for kind in get_args(RankMessage)},
-}
-STRICT_PREFIXES = tuple(
-    f"{name}." for name in ("store.manifest", "store.run") if not STRUCTS[name].__struct_config__.omit_defaults
-)
-"""The readers of these fields reject unknown ones, so a new field must be absent unless it is used. A struct that omits
-its defaults meets this rule by itself."""
-
-FIXED_FACTS = ("type", "required", "default", "pattern", "value")
-UPPER_LIMITS = ("maximum", "exclusiveMaximum", "maxLength", "maxItems", "maxProperties")
-LOWER_LIMITS = ("minimum", "exclusiveMinimum", "minLength", "minItems", "minProperties")
+PRODUCT_DIRECTORIES = ("agent", "api", "cli", "operator", "rank", "store", "trainer_image")
+GOLDEN_TESTS = "tests/**/test_golden_*.py"
 
 
-def describe_interfaces() -> Description:
-    """Describe the wire messages, the stored formats, and the derived values that existing runs depend on."""
-    description: Description = {}
-    for name, struct in STRUCTS.items():
-        description |= describe_schema(name, msgspec.json.schema(struct))
-    description |= {f"value.{name}": {"value": value} for name, value in _derive_values()}
-    as_recorded: Description = json.loads(json.dumps(description))  # Tuples become lists.
-    return as_recorded
+class Change(NamedTuple):
+    """A difference between two descriptions that is not an addition."""
+
+    path: str
+    text: str
+
+    def __str__(self) -> str:
+        return f"{self.path}: {self.text}"
 
 
-def _derive_values() -> Iterator[tuple[str, Any]]:
-    """Yield what a run stores about its settings. If it changed, a job could not resume from the run's checkpoints."""
-    for preset in Preset:
-        spec = JobSpec.model_validate({"nodes": 1, "training": {"steps": 1, "model": {"preset": preset}}})
-        assert spec.training is not None
-        yield f"key.{preset}", build_compatibility_key(spec.training)
-    spec = JobSpec.model_validate({"nodes": 1, "training": {"steps": 1}})
-    for field, items in build_fingerprint(spec, "image").items():
-        yield f"fingerprint.trainer.{field}", list(items)
-    yield "trainer.format", TRAINER_FORMAT
-    for variable in dataclasses.fields(RankEnv):
-        yield f"trainer.env.{variable.name}", variable.type
-    yield "trainer.progress_bytes", progress.FILE_BYTES
-    yield "agent.path", messages.PATH
-    yield "agent.headers", [messages.HEADER_NAMESPACE, messages.HEADER_JOB, messages.HEADER_JOB_UID]
-
-
-def describe_schema(name: str, schema: dict[str, Any]) -> Description:
-    return dict(_walk(name, schema, schema.get("$defs", {}), is_required=False))
-
-
-def _walk(
-    path: str, node: dict[str, Any], definitions: dict[str, Any], is_required: bool
-) -> Iterator[tuple[str, Facts]]:
-    node = _resolve(node, definitions)
-    options = [_resolve(option, definitions) for option in node.get("anyOf", ())]
-    for option in options:
-        node = option | node
-    facts = {key: node[key] for key in (*FIXED_FACTS, *UPPER_LIMITS, *LOWER_LIMITS, "enum") if key in node}
-    facts["required"] = is_required
-    if options:
-        facts["type"] = sorted({str(option.get("type", "enum")) for option in options})
-    if isinstance(facts.get("default"), dict | list | tuple) and ("properties" in node or "prefixItems" in node):
-        facts["default"] = {}  # The fields have their own defaults, and more fields may be added.
-    yield path, {key: value for key, value in facts.items() if key != "required" or value}
-
-    for name, child in node.get("properties", {}).items():
-        yield from _walk(f"{path}.{name}", child, definitions, name in node.get("required", ()))
-    for position, child in enumerate(node.get("prefixItems", ())):
-        yield from _walk(f"{path}.{position}", child, definitions, position < node.get("minItems", 0))
-    for key in ("items", "additionalProperties"):
-        if isinstance(node.get(key), dict):
-            yield from _walk(f"{path}.*", node[key], definitions, is_required=False)
-
-
-def _resolve(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any]:
-    if "$ref" not in node:
-        return node
-    target: dict[str, Any] = definitions[node["$ref"].rpartition("/")[2]]
-    return target | {key: value for key, value in node.items() if key != "$ref"}
-
-
-def find_breaking_changes(baseline: Description, current: Description) -> Iterator[str]:
-    """Yield a message for each difference that is not an addition."""
+def find_breaking_changes(baseline: Description, current: Description) -> Iterator[Change]:
+    """Yield each difference that is not an addition."""
     added = [path for path in current if path not in baseline]
     for path in added:
         facts = current[path]
         if path.rpartition(".")[0] not in baseline:
             continue  # Older versions never see the content of a new field.
         if facts.get("required"):
-            yield f"{path} is new and required; make it optional"
+            yield Change(path, "it is new and required, so make it optional")
         if "default" in facts and path.startswith(STRICT_PREFIXES):
-            yield f"{path} is new and has a default, which older readers reject; leave it out unless it is used"
+            yield Change(path, "it is new and has a default, which older readers reject, so omit it unless it is used")
     for path, old in baseline.items():
         if path not in current:
-            yield f"{path} was removed or renamed; keep it"
+            yield Change(path, "it was removed or renamed")
             continue
-        yield from (f"{path}: {change}" for change in _compare_facts(old, current[path]))
+        yield from (Change(path, text) for text in _compare_facts(old, current[path]))
 
 
 def _compare_facts(old: Facts, new: Facts) -> Iterator[str]:
@@ -156,10 +72,48 @@ def _compare_facts(old: Facts, new: Facts) -> Iterator[str]:
     for key in (*UPPER_LIMITS, *LOWER_LIMITS):
         if key in new and (key not in old or (new[key] < old[key] if key in UPPER_LIMITS else new[key] > old[key])):
             yield f"{key} was tightened from {old.get(key)} to {new[key]}"
+    if "name" in old and old["name"] != new.get("name"):
+        yield f"this position holds {new.get('name')} instead of {old['name']}"
     if "enum" in new and "enum" not in old:
         yield "its values were restricted"
     elif "enum" in new and (removed := [value for value in old["enum"] if value not in new["enum"]]):
         yield f"the values {removed} were removed"
+
+
+def list_refusals(baseline: Description, current: Description) -> Iterator[str]:
+    """Yield a message with a remedy for each change that must not be recorded, even if the golden tests pass."""
+    for change in find_breaking_changes(baseline, current):
+        if change.path.startswith(DEFAULT_PREFIXES):
+            continue
+        owner = next((entry for entry in FORMATS if f"{change.path}.".startswith(entry.prefixes)), None)
+        if owner is None:
+            yield f"{change}. It has no format number, so it may change only by addition."
+        elif not _is_raised(owner.number_path, baseline, current):
+            yield f"{change}. Undo the change, or raise {owner.constant}."
+
+
+def _is_raised(path: str, baseline: Description, current: Description) -> bool:
+    return path in baseline and path in current and current[path]["value"] > baseline[path]["value"]
+
+
+def require_golden_tests() -> None:
+    """Run the golden tests of all suites, and exit unless each one passes. A skipped test proves nothing."""
+    files = sorted(ROOT.glob(GOLDEN_TESTS))
+    if not files:
+        sys.exit(f"The baseline was not recorded, because no file matches {GOLDEN_TESTS}. Restore the golden tests.")
+    with tempfile.TemporaryDirectory() as directory:
+        report = Path(directory, "report.xml")
+        command = [sys.executable, "-m", "pytest", "-q", "--any-suite", f"--junitxml={report}", *map(str, files)]
+        if subprocess.run(command, cwd=ROOT).returncode != 0:
+            sys.exit(
+                "The baseline was not recorded, because the golden tests failed. Stored data must still open: keep"
+                " the old default for stored runs, or add a migration."
+            )
+        if ElementTree.parse(report).find(".//skipped") is not None:
+            sys.exit(
+                "The baseline was not recorded, because golden tests were skipped. Run `make setup`, and provide what"
+                " the reasons above name."
+            )
 
 
 def read_baseline() -> tuple[str, Description]:
@@ -168,16 +122,29 @@ def read_baseline() -> tuple[str, Description]:
     return recorded["commit"], recorded["interfaces"]
 
 
-def main() -> None:
-    def run_git(*arguments: str) -> str:
-        return subprocess.run(["git", *arguments], cwd=ROOT, check=True, capture_output=True, text=True).stdout.strip()
+def find_product_commit() -> str:
+    """Return the last commit that changed the product. Exit if the product has uncommitted changes."""
 
-    if run_git("status", "--porcelain", "--", "agent", "api", "operator", "rank", "store"):
-        sys.exit("the product has uncommitted changes; commit them, because the baseline is a commit")
+    def run_git(*arguments: str) -> str:
+        command = ["git", *arguments, "--", *PRODUCT_DIRECTORIES]
+        return subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout.strip()
+
+    if run_git("status", "--porcelain"):
+        sys.exit("The product has uncommitted changes. Commit them, because the baseline is a commit.")
+    return run_git("log", "-1", "--format=%H")
+
+
+def main() -> None:
+    commit = find_product_commit()
+    _, recorded = read_baseline()
+    current = describe_interfaces()
+    if refusals := list(list_refusals(recorded, current)):
+        sys.exit("\n  - ".join(["The baseline was not recorded, because these changes are incompatible:", *refusals]))
+    if changes := list(find_breaking_changes(recorded, current)):
+        print("Running the golden tests, because of these changes:", *changes, sep="\n  - ", flush=True)
+        require_golden_tests()
     # One line for each field keeps the differences between two baselines readable.
-    description = describe_interfaces()
-    lines = ",\n".join(f"{json.dumps(path)}: {json.dumps(facts)}" for path, facts in sorted(description.items()))
-    commit = run_git("log", "-1", "--format=%H", "--", "agent", "api", "operator", "rank", "store")
+    lines = ",\n".join(f"{json.dumps(path)}: {json.dumps(facts)}" for path, facts in sorted(current.items()))
     BASELINE_FILE.write_text(f'{{"commit": "{commit}", "interfaces": {{\n{lines}\n}}}}\n')
     print(f"Recorded {commit} in {BASELINE_FILE.relative_to(ROOT)}.")
 

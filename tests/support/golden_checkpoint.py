@@ -1,17 +1,11 @@
-"""Describes the committed checkpoint in golden/checkpoint-v2, which shows whether a change has altered the stored
-format.
-
-CONTRIBUTING.md says when and how to write it again.
+"""Describes the committed checkpoint in golden/checkpoint-v2, which every later version must restore.
 
 Two ranks wrote the run. Attempt 2 resumed from step 2, skipped samples 8 to 19 as after a rollback, and saved step 5.
 Checksum blocks are 16 KiB instead of the default size.
 """
 
-import os
 from pathlib import Path
 from typing import Any
-
-import pytest
 
 from ciuic.protocol.records import CheckpointId, Skip
 from ciuic_api.wire.lineage import Attempt
@@ -19,7 +13,6 @@ from ciuic_api.wire.lineage import Attempt
 DIRECTORY = Path(__file__).parents[1] / "golden" / "checkpoint-v2"
 RUN_DIRECTORY = DIRECTORY / "run"
 JOB_UID = "golden"
-WRITES_GOLDEN = pytest.mark.skipif(os.environ.get("GOLDEN") != "write", reason="only GOLDEN=write replaces the files")
 CHECKPOINT = CheckpointId(5, 2)
 SKIPS = (Skip(start=8, end=20, lr_factor=0.5), Skip(start=36, end=50))
 LINEAGE = (Attempt(attempt=1), Attempt(attempt=2, parent=1, restored=CheckpointId(2, 1), skipped_samples=SKIPS))

@@ -1,4 +1,4 @@
-"""Restores the committed run in golden/directory-checkpoint-v2. CONTRIBUTING.md says when and how to write it again.
+"""Restores the committed run in golden/directory-checkpoint-v2.
 
 Two pods with one rank each wrote it, in the layout of the Hugging Face Trainer with ZeRO-3 and to pod-local
 directories. Attempt 2 resumed from step 10 and saved step 20, which keeps step 10 as the best checkpoint.
@@ -11,33 +11,13 @@ from pathlib import Path
 from ciuic.protocol.records import CheckpointId
 from ciuic_api.wire.agent_config import StoreConfig
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.directory_job import FRAMEWORK, Job
 from tests.support.checkpoint_files import read_tree
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.golden_checkpoint import WRITES_GOLDEN
 from tests.support.processes.agents import JOB_UID, attempt_link, quiesce_directive, start_directive
 from tests.support.stored_files import read_stored_files
-from tools.processes.s3_server import S3Server
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "directory-checkpoint-v2"
 SCRIPT = "import os, time; print(f\"training from {os.environ['CIUIC_RESUME_FROM']};\"); time.sleep(600)"
-
-
-@WRITES_GOLDEN
-async def test_write_golden_run(
-    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path
-) -> None:
-    job = Job(agent_server, new_agent, s3, tmp_path)
-    await job.launch(FRAMEWORK, shared=False)
-    await job.execute("save(10)")
-    await job.wait_for_commit("10.a1")
-    await job.stop_ranks()
-    await job.start(CheckpointId(10, 1))
-    await job.wait_for_training("{root}/checkpoint-10")
-    await job.execute("save(20, 'checkpoint-10')")
-    await job.wait_for_commit("20.a2")
-    shutil.rmtree(GOLDEN / "trainer")
-    shutil.copytree(s3.bucket_path / s3.config().prefix, GOLDEN / "trainer")
 
 
 async def resume_in_new_job(

@@ -3,74 +3,29 @@
 import json
 import os
 import re
-import shutil
 from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
 import pytest
 
-from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
-from ciuic_api.wire.messages import Owner
-from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.backends.s3 import S3Store
-from ciuic_store.backends.transfers import MemoryReader
-from ciuic_store.manifest import ShardRecord, read_best_checkpoint
 from ciuic_store.repository import CheckpointRepository
 from tests.component.train.jobs import install_shards
 from tests.support.golden_checkpoint import (
     CHECKPOINT,
-    DIRECTORY,
-    JOB_UID,
-    LINEAGE,
     NEXT_CURSORS,
     NEXT_LOSSES,
     RUN_DIRECTORY,
-    SKIPS,
-    WRITES_GOLDEN,
     training_spec,
 )
 from tests.support.processes.ranks import call, job
-from tests.support.shards import open_verified
 from tests.support.workloads.injections import print_cursors
 from tools.processes.s3_server import S3Server
 
 PREFIX = "runs/team/golden"
-
-
-@WRITES_GOLDEN
-def test_write_golden_run(context: ForkServerContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    block_bytes = 16 * 1024
-    for module in ("shards", "repository"):
-        monkeypatch.setattr(f"ciuic_store.{module}.BLOCK_BYTES", block_bytes)
-    monkeypatch.setattr("ciuic_store.manifest.list_blocks.__defaults__", (block_bytes,))
-    fields = training_spec(data=shutil.copytree(DIRECTORY / "data", tmp_path / "data"))  # Shards record this path.
-    with job(context, tmp_path, fields | {"steps": 2}, memory_every=2) as running:
-        assert running.start(1).wait() == (0, 0)
-    with job(context, tmp_path, fields, checkpoint_every=CHECKPOINT.step) as running:
-        attempt = running.start(2, restore=CheckpointId(2, 1), skips=SKIPS)
-        assert attempt.wait() == (0, 0), attempt.outputs()
-    shutil.rmtree(RUN_DIRECTORY)
-    config = parse_url(str(RUN_DIRECTORY))
-    key = build_compatibility_key(running.training)
-    run = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key, job_uid=JOB_UID)
-    assert run.claim(Owner(uid=JOB_UID, cluster="cluster-uid", namespace="team", name="golden", attempt=1), "") is None
-    for rank in (0, 1):
-        pinned, payload = open_verified(running.tier(rank), CHECKPOINT)
-        with pinned:
-            record = ShardRecord(
-                rank=rank,
-                world_size=2,
-                checkpoint=CHECKPOINT,
-                size_bytes=payload.nbytes,
-                block_size_bytes=block_bytes,
-                crc32s=(),
-                best=read_best_checkpoint(payload),
-            )
-            run.put_shard(record, MemoryReader(payload))
-    assert run.commit(CHECKPOINT, LINEAGE, 2) == []
 
 
 @pytest.fixture

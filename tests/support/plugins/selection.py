@@ -42,6 +42,7 @@ TRAINING_LIBRARIES = {
     "trl",
 }
 LINUX_PATHS = (
+    "tests/contract/test_baseline.py",
     "tests/contract/test_examples.py",
     "tests/unit/agent/",
     "tests/unit/api/aio/test_aio.py",
@@ -85,6 +86,7 @@ HAS_TORCH = importlib.util.find_spec("torch") is not None
 def pytest_addoption(parser: pytest.Parser) -> None:
     choices = ", ".join(SUITES)
     parser.addoption("--suite", help=f"run the tests of this suite: {choices} (default: {QUICK} and {SLOW})")
+    parser.addoption("--any-suite", action="store_true", help="run the given tests, whichever suites they belong to")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -121,7 +123,7 @@ def _is_in_paths(item: pytest.Item, suite: str) -> bool:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    wanted = get_selected_suites(config)
+    wanted = set(SUITES) if config.getoption("any_suite") else get_selected_suites(config)
     config.hook.pytest_deselected(items=[item for item in items if wanted.isdisjoint(list_suites(item))])
     items[:] = [item for item in items if not wanted.isdisjoint(list_suites(item))]
     items.sort(key=lambda item: not item.nodeid.startswith((*GROUPS, *STORIES)))
