@@ -1,20 +1,24 @@
-"""Records the interfaces of the current commit as the baseline, unless that would hide a break.
+"""Records the interfaces of the working tree as the baseline, unless that would hide a break.
 
-`tests/contract/test_baseline.py` allows only additions to the baseline, and the upgrade test starts from its commit.
-`python -m tools.baseline` compares the description from `interfaces.py` with the recorded one before it replaces it:
+`tests/contract/test_baseline.py` allows only additions to the baseline. `python -m tools.baseline` compares the
+description from `interfaces.py` with the recorded one before it replaces it:
 
 - An addition is recorded.
 - A changed default, and any change of a format whose number was raised, are recorded if the golden tests pass.
 - Every other change is refused.
 
+The baseline also names the commit that the upgrade test starts from. Only `--release` moves it. Otherwise the test
+would start after the change that it should check, and from a commit that a rebase can replace.
+
 See "Change an interface" in CONTRIBUTING.md.
 """
 
+import argparse
 import json
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree
@@ -130,13 +134,16 @@ def find_product_commit() -> str:
         return subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout.strip()
 
     if run_git("status", "--porcelain"):
-        sys.exit("The product has uncommitted changes. Commit them, because the baseline is a commit.")
+        sys.exit("The product has uncommitted changes. Commit them, because a release is a commit.")
     return run_git("log", "-1", "--format=%H")
 
 
-def main() -> None:
-    commit = find_product_commit()
-    _, recorded = read_baseline()
+def main(arguments: Sequence[str] = ()) -> None:
+    parser = argparse.ArgumentParser(description="Record the interfaces as the baseline, unless that hides a break.")
+    parser.add_argument("--release", action="store_true", help="also start the upgrade test from the current commit")
+    commit, recorded = read_baseline()
+    if parser.parse_args(arguments).release:
+        commit = find_product_commit()
     current = describe_interfaces()
     if refusals := list(list_refusals(recorded, current)):
         sys.exit("\n  - ".join(["The baseline was not recorded, because these changes are incompatible:", *refusals]))
@@ -146,8 +153,8 @@ def main() -> None:
     # One line for each field keeps the differences between two baselines readable.
     lines = ",\n".join(f"{json.dumps(path)}: {json.dumps(facts)}" for path, facts in sorted(current.items()))
     BASELINE_FILE.write_text(f'{{"commit": "{commit}", "interfaces": {{\n{lines}\n}}}}\n')
-    print(f"Recorded {commit} in {BASELINE_FILE.relative_to(ROOT)}.")
+    print(f"Recorded {BASELINE_FILE.relative_to(ROOT)}. The upgrade test starts from {commit[:8]}.")
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:])

@@ -143,10 +143,10 @@ def edit_progress_record(monkeypatch, replacements):
     monkeypatch.setattr(interfaces, "progress", module)
 
 
-def assert_refused(file, message):
+def assert_refused(file, message, arguments=()):
     before = file.read_bytes()
     with pytest.raises(SystemExit, match=message):
-        baseline.main()
+        baseline.main(arguments)
     assert file.read_bytes() == before
 
 
@@ -178,8 +178,9 @@ def test_changed_progress_record_is_refused_under_the_same_number(recorded_file,
 
 def test_edit_that_keeps_the_progress_layout_is_recorded(recorded_file, monkeypatch):
     edit_progress_record(monkeypatch, {"_get_integers": "_read_integers"})
+    before = baseline.read_baseline()
     baseline.main()
-    assert baseline.read_baseline()[0] == "new"
+    assert baseline.read_baseline() == before
 
 
 def test_changed_progress_record_is_recorded_with_a_higher_number(recorded_file, monkeypatch):
@@ -187,8 +188,7 @@ def test_changed_progress_record_is_recorded_with_a_higher_number(recorded_file,
     edit_progress_record(monkeypatch, ADDED_FIELD)
     monkeypatch.setattr("ciuic.ipc.TRAINER_FORMAT", 1000)
     baseline.main()
-    commit, recorded = baseline.read_baseline()
-    assert commit == "new" and "tokens" in recorded["value.trainer.progress_fields"]["value"]
+    assert "tokens" in baseline.read_baseline()[1]["value.trainer.progress_fields"]["value"]
 
 
 def test_higher_number_is_refused_if_golden_data_does_not_open(recorded_file, monkeypatch):
@@ -223,3 +223,14 @@ def test_addition_is_recorded_without_the_golden_tests(recorded_file, monkeypatc
     monkeypatch.setitem(interfaces.STRUCTS, "store.note", msgspec.defstruct("Note", [("text", str)]))
     baseline.main()
     assert "store.note.text" in baseline.read_baseline()[1]
+
+
+@pytest.mark.parametrize(("arguments", "commit"), [([], "old"), (["--release"], "new")])
+def test_only_a_release_moves_the_start_of_the_upgrade_test(recorded_file, arguments, commit):
+    baseline.main(arguments)
+    assert baseline.read_baseline()[0] == commit
+
+
+def test_release_cannot_record_a_break_either(recorded_file, monkeypatch):
+    edit_progress_record(monkeypatch, ADDED_FIELD)
+    assert_refused(recorded_file, "raise TRAINER_FORMAT", ["--release"])
