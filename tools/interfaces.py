@@ -1,7 +1,7 @@
 """Describes the interfaces that must stay compatible between releases, so that `baseline.py` can compare two commits.
 
 They are the stored formats, what the pods of a running job exchange with the operator, and what an agent exchanges with
-the trainer of a pinned image. The CRDs are alpha and may change.
+the trainer of a pinned image. Of the CRDs, only the values that stored runs depend on are described.
 
 A description maps the path of each field, such as `wire.config.nodes`, to its facts: the JSON Schema keywords that
 constrain it. Class names do not appear, so they can change freely. What has no schema, such as a binary layout, is
