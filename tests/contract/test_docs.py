@@ -46,6 +46,23 @@ def test_relative_links_resolve(page: str) -> None:
         assert not anchor or anchor in anchors(target.read_text()), link
 
 
+def test_pages_that_the_product_names_exist() -> None:
+    """Messages, docstrings and the chart send readers to pages, which a merge of pages can remove."""
+    products = ("agent", "api", "charts", "cli", "deploy", "operator", "rank", "store", "trainer_image")
+    suffixes = (".py", ".js", ".yaml", ".tpl", ".txt")
+    links = {
+        (str(file.relative_to(ROOT)), page, anchor)
+        for product in products
+        for file in (ROOT / product).rglob("*")
+        if file.suffix in suffixes
+        for page, anchor in re.findall(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", file.read_text())
+    }
+    assert links
+    for file, page, anchor in sorted(links):
+        assert (ROOT / page).exists(), f"{file} names {page}"
+        assert not anchor or anchor in anchors((ROOT / page).read_text()), f"{file} names {page}#{anchor}"
+
+
 def list_functions(file: Path) -> set[str]:
     """Return the names of a module's functions, and those of its methods as `Class.method`."""
     names = set()
