@@ -8,6 +8,8 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from ciuic.ipc.atomic_files import write_atomically
+
 SETTINGS = ("enabled", "defrag")
 STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT}
 
@@ -20,9 +22,7 @@ def read_setting(file: Path) -> str:
 def apply_settings(sysfs: Path, backup: Path, settings: Mapping[str, str]) -> None:
     """Save the current values of the settings in `backup`, and then change them."""
     restore_settings(sysfs, backup)  # A killed predecessor leaves its own values behind, which are not the originals.
-    unfinished = backup.with_suffix(".unfinished")
-    unfinished.write_text(json.dumps({name: read_setting(sysfs / name) for name in settings}))
-    unfinished.rename(backup)
+    write_atomically(backup, json.dumps({name: read_setting(sysfs / name) for name in settings}).encode())
     _write_settings(sysfs, settings, "Applied")
 
 

@@ -17,6 +17,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from ciuic.ipc.atomic_files import replace_atomically
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import RUN_SCHEME
 from ciuic_api.wire.agent_config import StoreConfig
@@ -87,10 +88,9 @@ class LocalFolder:
     def write(self, name: str, create: Callable[[Path], object]) -> None:
         path = self._directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        partial = path.with_name(f".{path.name}.partial")
-        create(partial)
-        partial.chmod(0o644)  # safetensors creates files that only the owner can read.
-        partial.rename(path)
+        with replace_atomically(path) as partial:
+            create(partial)
+            partial.chmod(0o644)  # safetensors creates files that only the owner can read.
 
     def delete(self, name: str) -> None:
         (self._directory / name).unlink(missing_ok=True)

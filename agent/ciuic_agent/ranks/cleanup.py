@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from ciuic.ipc.atomic_files import write_atomically
 from ciuic.system import procfs
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
 
@@ -64,10 +65,8 @@ class SharedMemoryCleaner:
         with suppress(OSError):
             names = {path.name for path in self._directory.iterdir()}
             if not self._initial_list.exists():
-                temporary = self._initial_list.with_suffix(".new")
-                temporary.parent.mkdir(parents=True, exist_ok=True)
-                temporary.write_bytes(os.fsencode("/".join(names)))
-                temporary.replace(self._initial_list)
+                self._initial_list.parent.mkdir(parents=True, exist_ok=True)
+                write_atomically(self._initial_list, os.fsencode("/".join(names)))
             names -= set(os.fsdecode(self._initial_list.read_bytes()).split("/"))
             paths = [self._directory / name for name in names]
             remove_unused_files(paths, keep_before)

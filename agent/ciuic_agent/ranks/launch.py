@@ -17,6 +17,7 @@ import msgspec
 import psutil
 
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, launchers, progress, rank_env
+from ciuic.ipc.atomic_files import link_atomically
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, RankVariables, write_instruction
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
@@ -184,10 +185,7 @@ class Launcher:
                 directory.rename(self.memory_dir / f"dropped-{uuid.uuid4().hex}")
         # The size must survive a container restart, as the snapshots do.
         # The volume may be full, and the target of a short symbolic link needs no page.
-        partial = self._nodes_file.with_suffix(".partial")
-        partial.unlink(missing_ok=True)
-        partial.symlink_to(str(nodes))
-        partial.replace(self._nodes_file)
+        link_atomically(self._nodes_file, str(nodes))
         self.nodes = nodes
 
     def free_dropped_tiers(self) -> None:

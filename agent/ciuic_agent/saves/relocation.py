@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from ciuic.ipc.atomic_files import write_atomically
 from ciuic_agent.saves.disk import JOURNAL, Journal, find_state_dir, read_record
 from ciuic_agent.saves.staging import identify_file
 from ciuic_api.moved_paths import move_path, move_paths
@@ -50,9 +51,7 @@ def relocate_records(
     target = find_state_dir(home, job_uid) / "0"
     target.mkdir(parents=True, exist_ok=True)
     for name, data in records.items():
-        partial = (target / name).with_suffix(".partial")
-        partial.write_bytes(data)
-        partial.replace(target / name)
+        write_atomically(target / name, data)
     for path in target.glob("*.json"):
         if path.name not in records:
             path.unlink()

@@ -16,7 +16,6 @@ import re
 import stat
 import threading
 import time
-import uuid
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
@@ -27,6 +26,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ciuic.ipc.atomic_files import write_atomically
 from ciuic.protocol.units import format_bytes
 from ciuic_api.data_files import RUN_MARKERS, has_markers, list_data_files
 from ciuic_api.names import WORKSPACE_PATH
@@ -458,9 +458,8 @@ class _Cache:
             return
         with suppress(OSError):
             self._file.parent.mkdir(parents=True, exist_ok=True)
-            temporary = self._file.with_name(uuid.uuid4().hex)  # The jobs of a sweep may be started at the same time.
-            temporary.write_bytes(msgspec.msgpack.encode(self._used))
-            temporary.replace(self._file)
+            # The jobs of a sweep may be started at the same time.
+            write_atomically(self._file, msgspec.msgpack.encode(self._used), has_other_writers=True)
 
 
 class _Progress:

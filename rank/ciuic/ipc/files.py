@@ -24,6 +24,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar, get_args, get_origin
 
+from .atomic_files import replace_atomically
+
 Value = TypeVar("Value")
 
 MAX_FILE_BYTES = 32 << 20
@@ -34,12 +36,11 @@ _INVALID = (AttributeError, TypeError, ValueError, OverflowError, RecursionError
 
 def write_json(path: Path, value: object) -> None:
     """Replace a file atomically. Raises OSError if it cannot be written."""
-    partial = path.with_name(f".{path.name}.{os.getpid()}")
-    partial.write_text(json.dumps(value, default=vars))
-    # Readers recognize a change by this time, and the file system's own clock advances only every few milliseconds.
-    now_ns = time.time_ns()
-    os.utime(partial, ns=(now_ns, now_ns))
-    partial.replace(path)
+    with replace_atomically(path, has_other_writers=True) as partial:
+        partial.write_text(json.dumps(value, default=vars))
+        # Readers recognize a change by this time, and the file system's own clock advances only every few milliseconds.
+        now_ns = time.time_ns()
+        os.utime(partial, ns=(now_ns, now_ns))
 
 
 def read_json(path: Path, kind: type[Value]) -> Value | None:

@@ -15,6 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from .atomic_files import write_atomically
+
 ENV = "CIUIC_COLLECTIVES_FILE"
 
 _server_pid = 0
@@ -45,9 +47,7 @@ def _serve_dumps(file: Path) -> None:
     while True:
         with _pipe_path(file).open("rb"):  # Blocks until the agent requests a dump.
             pass
-        unfinished = file.with_suffix(".unfinished")
-        unfinished.write_bytes(b"\n".join([*_collect_dumps(), _dump_members()]))
-        unfinished.rename(file)
+        write_atomically(file, b"\n".join([*_collect_dumps(), _dump_members()]))
 
 
 def _collect_dumps() -> list[bytes]:

@@ -28,6 +28,7 @@ from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES
 from ciuic.protocol.phases import Phase
 
 from . import phase_durations
+from .atomic_files import write_atomically
 
 _PHASES = tuple(Phase)
 _INTEGERS = (
@@ -339,9 +340,7 @@ class ProgressReader:
 
 def create(path: Path) -> None:
     """Atomically create an empty progress file. It must exist before the rank starts."""
-    temporary = path.with_name(f".{path.name}")
-    temporary.write_bytes(bytes(FILE_BYTES))
-    temporary.rename(path)
+    write_atomically(path, bytes(FILE_BYTES))
 
 
 def _map(path: Path, *, writable: bool) -> mmap.mmap:

@@ -33,6 +33,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from ciuic.ipc.atomic_files import link_atomically
 from ciuic.protocol.records import CheckpointId
 from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.checksum import compute_crc32
@@ -252,10 +253,7 @@ class MemoryTier:
 
     def write_mark(self, mark: Mark, checkpoint: CheckpointId) -> None:
         """The mark is a symbolic link, which needs no page of a full volume."""
-        partial = self._directory / f"{mark.value}.partial"
-        partial.unlink(missing_ok=True)
-        partial.symlink_to(f"{checkpoint.step}-{checkpoint.attempt}")
-        partial.replace(self._directory / mark.value)
+        link_atomically(self._directory / mark.value, f"{checkpoint.step}-{checkpoint.attempt}")
 
     def read_mark(self, mark: Mark) -> CheckpointId | None:
         try:

@@ -25,6 +25,7 @@ import torch.distributed
 from tokenizers import Tokenizer
 
 from ciuic import progress
+from ciuic.ipc.atomic_files import write_atomically
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.phases import Phase
 from ciuic_api.pod_log import DETAIL_PREFIX
@@ -242,9 +243,7 @@ class JobData:
             self._tokenize(source, files, directory)
             if self._env.store is not None and self._env.rank == 0:
                 self._upload(key, directory)
-        partial_stamp = stamp.with_suffix(".partial")
-        partial_stamp.write_bytes(msgspec.json.encode(_Stamp(signature, key)))
-        partial_stamp.rename(stamp)
+        write_atomically(stamp, msgspec.json.encode(_Stamp(signature, key)))
 
     def _select_files(self, path: str) -> list[RawFile]:
         """Return the raw files of a source, except those that `training.eval.path` names."""

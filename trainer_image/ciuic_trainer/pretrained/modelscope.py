@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
+from ciuic.ipc.atomic_files import replace_atomically
 from ciuic_api.training.model import MODELSCOPE_SCHEME
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_trainer.errors import ResourceError
@@ -42,10 +43,9 @@ def list_files(name: str, kind: str, revision: str | None, field: str) -> tuple[
             revision = _find_commit(api, name, kind, entries) or revision
         path = _get_listing_path(name, kind, revision)
         path.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as partial:
-            partial.write(msgspec.json.encode(files))
-        Path(partial.name).chmod(0o644)
-        Path(partial.name).rename(path)
+        with replace_atomically(path, has_other_writers=True) as partial:
+            partial.write_bytes(msgspec.json.encode(files))
+            partial.chmod(0o644)
     return revision, files
 
 
