@@ -86,12 +86,12 @@ class LogUploader:
         """Upload a file, or a consistent backup if it is a SQLite database."""
         name = f"logs/{file.relative_to(self._directory)}"
         if file.suffix != DATABASE_SUFFIX:
-            self._repository.put_file(name, file)
+            self._repository.files.put_file(name, file)
             return
         with tempfile.NamedTemporaryFile(dir=self._directory.parent) as copy:
             with closing(sqlite3.connect(file)) as live, closing(sqlite3.connect(copy.name)) as backup:
                 live.backup(backup)
-            self._repository.put_file(name, Path(copy.name))
+            self._repository.files.put_file(name, Path(copy.name))
 
     def _list_due_files(self, *, flush: bool) -> list[Path]:
         now = time.monotonic()

@@ -5,7 +5,7 @@ place that has it:
 
 1. The pod's own memory or disk, which survives a crash of the ranks. See `tiers.py` and `snapshots/`.
 2. A neighboring pod, which survives the loss of a node. `ciuic_agent.peers` copies it there.
-3. The store, a bucket or a volume, which survives the job. `repository.py` has its layout, and `backends/` the access.
+3. The store, a bucket or a volume, which survives the job. `repository/` has its layout, and `backends/` the access.
 
 The manifest is written last, so a checkpoint in the store is either complete or absent. docs/design/checkpoints.md
 gives the reasons.

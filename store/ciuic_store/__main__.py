@@ -47,14 +47,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def verify_checkpoints(options: argparse.Namespace) -> None:
     """Read every byte of the selected checkpoints and compare the checksums. Raises ExportError if any is damaged."""
     run = open_run(options)
-    selected = sorted(run.list_checkpoints(), reverse=True) if options.all else []
+    selected = sorted(run.catalog.list_checkpoints(), reverse=True) if options.all else []
     selected = selected or [select_checkpoint(run, options.checkpoint).checkpoint]
     damaged = []
     for checkpoint in selected:
         try:
-            manifest = run.get_manifest(checkpoint)
-            run.check_present(manifest)
-            reader = run.open_reader(manifest)
+            manifest = run.catalog.get_manifest(checkpoint)
+            run.reader.check_present(manifest)
+            reader = run.reader.open_reader(manifest)
             size_bytes = sum(
                 len(chunk) for shard in manifest.shards for chunk in reader.read_original(shard.rank).read(0)
             )
@@ -62,7 +62,7 @@ def verify_checkpoints(options: argparse.Namespace) -> None:
                 size_bytes += _verify_files(reader)
             print(f"{checkpoint}: OK, {size_bytes:,} bytes verified")
         except (DamagedCheckpointError, ObjectNotFoundError) as error:
-            if checkpoint in run.list_checkpoints():
+            if checkpoint in run.catalog.list_checkpoints():
                 print(f"{checkpoint}: damaged: {error}")
                 damaged.append(str(checkpoint))
             elif options.all:
@@ -100,7 +100,7 @@ def export_files(options: argparse.Namespace) -> None:
     with hold_checkpoint(run, options.checkpoint, "export") as manifest, open_export(options) as directory:
         if manifest.compatibility_key:
             raise ExportError("the built-in trainer wrote this checkpoint; export it with ciuic-export")
-        write_files(list_saved_files(run.open_reader(manifest), SaveKind.DECLARED), directory)
+        write_files(list_saved_files(run.reader.open_reader(manifest), SaveKind.DECLARED), directory)
     print(f"{options.destination}: the files of checkpoint {manifest.checkpoint}")
 
 

@@ -142,7 +142,7 @@ class ChunkWriter:
 
     def _forget_deleted_chunks(self) -> None:
         known = (*self._starts.values(), *self._pieces.values())
-        present = self._repository.find_chunks({extent.chunk for stored in known for extent in stored.extents})
+        present = self._repository.chunks.find_chunks({extent.chunk for stored in known for extent in stored.extents})
         self._pieces = {piece: stored for piece, stored in self._pieces.items() if stored.extents[0].chunk in present}
         for file, stored in self._starts.items():
             intact_bytes = 0
@@ -201,7 +201,7 @@ class ChunkWriter:
         return replace(entry, crc32s=crc32s, extents=extents)
 
     def _upload_chunk(self, local: LocalPart, pieces: list[tuple[str, _Piece]], is_needed: Callable[[], bool]) -> None:
-        chunk = self._repository.name_chunk(local.part.checkpoint, local.slot)
+        chunk = self._repository.chunks.name_chunk(local.part.checkpoint, local.slot)
         name, piece = pieces[0]
         if len(piece.span) <= MAX_PACKED_BYTES:
             self._upload_pack(local, chunk, pieces, is_needed)
@@ -212,7 +212,7 @@ class ChunkWriter:
 
         reader = ChecksumReader(RangeReader(len(piece.span), read, is_needed))
         try:
-            self._repository.put_chunk(chunk, reader)
+            self._repository.chunks.put_chunk(chunk, reader)
             self._pieces[piece] = _Stored((Extent(chunk, 0, len(piece.span)),), reader.finish())
         except FileChangedError:
             if local.part.files[name].role is FileRole.SAVE:
@@ -229,7 +229,7 @@ class ChunkWriter:
                 packed[piece] = _Stored((Extent(chunk, len(pack), len(data)),), (checksum.crc32(data),))
                 pack += data
         if packed:
-            self._repository.put_chunk(chunk, MemoryReader(memoryview(pack), is_needed))
+            self._repository.chunks.put_chunk(chunk, MemoryReader(memoryview(pack), is_needed))
             self._pieces.update(packed)
 
 

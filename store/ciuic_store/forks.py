@@ -37,11 +37,13 @@ def has_only_updates(run: CheckpointRepository) -> bool:
     if list_current_checkpoints(run):
         return False
     run_start = run.archive.read_run_start()
-    return any(run.open_update(slot, NO_CHECKPOINT, run_start, lambda: True) for slot in _list_update_slots(run))
+    return any(
+        run.updates.open_update(slot, NO_CHECKPOINT, run_start, lambda: True) for slot in _list_update_slots(run)
+    )
 
 
 def _list_update_slots(run: CheckpointRepository) -> list[int]:
-    return sorted({update.slot for update in run.list_updates()})
+    return sorted({update.slot for update in run.updates.list_updates()})
 
 
 class Fork:
@@ -87,26 +89,31 @@ class Fork:
 
     def _begin(self, checkpoints: Sequence[CheckpointId], lineage: Sequence[Attempt]) -> None:
         target = self._target
-        has_other_checkpoints = not set(target.list_checkpoints()) <= set(checkpoints[:-1])
-        if target.read_owner() or has_other_checkpoints or not set(target.list_attempts()) <= set(lineage):
+        has_other_checkpoints = not set(target.catalog.list_checkpoints()) <= set(checkpoints[:-1])
+        if (
+            target.claims.read_owner(FORK_UID)
+            or has_other_checkpoints
+            or not set(target.attempts.list_attempts()) <= set(lineage)
+        ):
             raise ExportError(f"{self._destination} is already in use; choose another name for the new run")
         # With these records, a job that starts before the copy is complete fails instead of training from step 0.
         for checkpoint in checkpoints:
-            self._open_target("", self._run.find_writer(checkpoint)).record_lineage(checkpoint.attempt, lineage)
-        target.delete_updates()  # An earlier copy may have had another source.
-        self._run.copy_code(target)  # Pods look for the code that `spec.code` names in their own run.
+            writer_uid = self._run.catalog.find_writer(checkpoint)
+            self._open_target("", writer_uid).attempts.record_lineage(checkpoint.attempt, lineage)
+        target.updates.delete_updates()  # An earlier copy may have had another source.
+        self._run.code.copy_code(target.files)  # Pods look for the code that `spec.code` names in their own run.
 
     def _copy_checkpoint(self, manifest: Manifest, lineage: Sequence[Attempt]) -> None:
         checkpoint = manifest.checkpoint
-        target = self._open_target(manifest.compatibility_key, self._run.find_writer(checkpoint))
-        reader = self._run.open_reader(manifest)
-        self._run.check_present(manifest)
+        target = self._open_target(manifest.compatibility_key, self._run.catalog.find_writer(checkpoint))
+        reader = self._run.reader.open_reader(manifest)
+        self._run.reader.check_present(manifest)
         self._copy_chunks(manifest.chunks, {chunk: chunk for chunk in manifest.chunks})
         for shard in manifest.shards:
             record = replace(shard, best=None)
-            target.put_shard(record, RangeReader(shard.size_bytes, partial(reader.read_range, shard.rank)))
+            target.writer.put_shard(record, RangeReader(shard.size_bytes, partial(reader.read_range, shard.rank)))
             print(f"Copied shard {shard.rank + 1} of {manifest.world_size}.")
-        if target.commit(checkpoint, lineage, manifest.world_size):
+        if target.writer.commit(checkpoint, lineage, manifest.world_size):
             raise ExportError(f"{self._destination} does not list all copied shards; run the command again")
         print(f"Copied checkpoint {checkpoint} to {self._destination}.")
 
@@ -115,7 +122,7 @@ class Fork:
         run_start = self._run.archive.read_run_start()
         for slot in _list_update_slots(self._run):
             for _ in range(UPDATE_COPY_ATTEMPTS):
-                update = self._run.open_update(slot, token, run_start, lambda: True)
+                update = self._run.updates.open_update(slot, token, run_start, lambda: True)
                 try:
                     if update is not None:
                         self._copy_update(slot, update.part, manifest)
@@ -130,20 +137,22 @@ class Fork:
         origin = manifest.checkpoint if manifest else CheckpointId(0, FORK_ATTEMPT)
         shared = manifest.chunks if manifest else {}
         sizes = part.list_chunks()
-        names = {chunk: chunk if chunk in shared else self._run.rename_chunk(chunk, origin) for chunk in sizes}
+        names = {chunk: chunk if chunk in shared else self._run.chunks.rename_chunk(chunk, origin) for chunk in sizes}
         self._copy_chunks({chunk: max(sizes[chunk], shared.get(chunk, 0)) for chunk in sizes}, names)
         files = {}
         for name, entry in part.files.items():
             extents = tuple(extent._replace(chunk=names[extent.chunk]) for extent in entry.extents)
             files[name] = replace(entry, extents=extents)
-        self._target.put_update(FORK_ATTEMPT, slot, replace(part, files=files))
+        self._target.updates.put_update(FORK_ATTEMPT, slot, replace(part, files=files))
 
     def _copy_chunks(self, sizes: Mapping[str, int], names: Mapping[str, str]) -> None:
         """Copy chunks under their new `names`. Their checksums are in the indexes, so the new job verifies them."""
-        copied = self._target.find_chunks(list(names.values()))
+        copied = self._target.chunks.find_chunks(list(names.values()))
         for chunk, size_bytes in sizes.items():
             if copied.get(names[chunk], -1) < size_bytes:
-                self._target.put_chunk(names[chunk], RangeReader(size_bytes, partial(self._run.read_chunk, chunk)))
+                self._target.chunks.put_chunk(
+                    names[chunk], RangeReader(size_bytes, partial(self._run.chunks.read_chunk, chunk))
+                )
 
 
 def _link_attempts(first: CheckpointId, last: CheckpointId) -> list[Attempt]:

@@ -2,7 +2,8 @@
 
 pins/<step>.a<attempt>.<random ID>.json
 
-A key is never reused, so removing one pin cannot remove another. `repository.py` orders pins against deletions.
+A key is never reused, so removing one pin cannot remove another. `repository/retention.py` orders pins against
+deletions.
 """
 
 import enum
@@ -79,7 +80,7 @@ class PinSet:
         return {pin.checkpoint for pin in active}
 
     def add(self, pin: Pin) -> str:
-        """Store a pin and return its key. Only `CheckpointRepository.pin` can tell whether it has come in time."""
+        """Store a pin and return its key. Only `RetentionExecutor.pin` can tell whether it has come in time."""
         key = f"{self._prefix}{pin.checkpoint}.{uuid.uuid4().hex[:12]}.json"
         self._store.put(key, msgspec.json.encode(pin))
         return key

@@ -28,7 +28,8 @@ from ciuic_store.local_files import is_safe_name
 from ciuic_store.locations import Block
 from ciuic_store.manifest import list_blocks
 from ciuic_store.parts import CheckpointPart, FileRole, SaveKind, SaveRecord, list_older_numbered_saves
-from ciuic_store.repository import RESULTS_DIRECTORY, RESULTS_LISTING, CheckpointRepository
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.repository.layout import RESULTS_DIRECTORY, RESULTS_LISTING
 from ciuic_store.selection import ExportError
 from ciuic_store.versions import Version, VersionFile, merge_parts, open_newest_version
 
@@ -179,7 +180,7 @@ class Publisher:
 
         Raises DamagedCheckpointError, ExportError or StoreError.
         """
-        owner = call_with_retries(self._run.read_owner)
+        owner = call_with_retries(partial(self._run.claims.read_owner, self._job_uid))
         if owner is not None and owner.uid != self._job_uid:
             raise ExportError(f"job {owner.namespace}/{owner.name} has taken over the run")
         version = call_with_retries(partial(open_newest_version, self._run, max_files=MAX_INDEXED_FILES))
@@ -260,7 +261,9 @@ class Publisher:
         sources = []
         for chunk, offset, size_bytes in file.entry.extents:
             is_whole = offset == 0 and version.chunks.get(chunk) == size_bytes
-            sources.append(CopySource(self._run.get_chunk_key(chunk), range(offset, offset + size_bytes), is_whole))
+            sources.append(
+                CopySource(self._run.chunks.get_chunk_key(chunk), range(offset, offset + size_bytes), is_whole)
+            )
         if self._store.copy(key, sources, self._on_progress):
             return
 

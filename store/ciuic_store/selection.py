@@ -30,13 +30,13 @@ class ExportError(Exception):
 
 def list_current_checkpoints(run: CheckpointRepository) -> list[CheckpointId]:
     """Return the committed checkpoints on the lineage of the run's last attempt, newest first."""
-    return filter_by_lineage(run.list_checkpoints(), find_last_attempt(run), run.list_attempts())
+    return filter_by_lineage(run.catalog.list_checkpoints(), find_last_attempt(run), run.attempts.list_attempts())
 
 
 def find_last_attempt(run: CheckpointRepository) -> int:
     """Return the last attempt that has recorded its lineage or committed a checkpoint, or else the run's first or 0."""
-    writers = [checkpoint.attempt for checkpoint in run.list_checkpoints()]
-    return max([run.archive.read_run_start(), *writers, *(link.attempt for link in run.list_attempts())])
+    writers = [checkpoint.attempt for checkpoint in run.catalog.list_checkpoints()]
+    return max([run.archive.read_run_start(), *writers, *(link.attempt for link in run.attempts.list_attempts())])
 
 
 def find_best_checkpoint(run: CheckpointRepository) -> CheckpointId | None:
@@ -44,7 +44,7 @@ def find_best_checkpoint(run: CheckpointRepository) -> CheckpointId | None:
 
     def read_traits(checkpoint: CheckpointId) -> Traits:
         try:
-            return run.read_traits(checkpoint)
+            return run.catalog.read_traits(checkpoint)
         except ObjectNotFoundError:  # The job has deleted it since the listing.
             return Traits(is_damaged=True)
 
@@ -64,7 +64,7 @@ def select_checkpoint(run: CheckpointRepository, requested: CheckpointSelector) 
             )
     elif requested == LATEST:
         requested = None
-    committed = sorted(run.list_checkpoints(), reverse=True)
+    committed = sorted(run.catalog.list_checkpoints(), reverse=True)
     if isinstance(requested, CheckpointId):
         matches = [checkpoint for checkpoint in committed if checkpoint == requested]
     else:
@@ -83,7 +83,7 @@ def select_checkpoint(run: CheckpointRepository, requested: CheckpointSelector) 
             " <checkpoint.path>/<checkpoint.run>"
         )
     try:
-        return run.get_manifest(matches[0])
+        return run.catalog.get_manifest(matches[0])
     except (DamagedCheckpointError, ObjectNotFoundError) as error:
         raise ExportError(
             f"checkpoint {matches[0]} cannot be used: {error}; choose another with --checkpoint"
@@ -100,7 +100,7 @@ def select_loadable_checkpoint(run: CheckpointRepository, requested: CheckpointS
     if obstacle and requested in (None, LATEST):
         for checkpoint in list_current_checkpoints(run):
             with suppress(DamagedCheckpointError, ObjectNotFoundError):
-                manifest = run.get_manifest(checkpoint)
+                manifest = run.catalog.get_manifest(checkpoint)
                 if not manifest.find_size_obstacle(ranks):
                     return manifest
     if obstacle and ranks is not None:
@@ -134,7 +134,7 @@ def hold_checkpoint(
     manifest = select_loadable_checkpoint(run, requested, ranks)
     key = None
     try:
-        key = run.pin(manifest, user=None, reason=reason, expires=datetime.now(UTC) + READER_PIN_DURATION)
+        key = run.retention.pin(manifest, user=None, reason=reason, expires=datetime.now(UTC) + READER_PIN_DURATION)
     except (PinRefusedError, StoreRejectedError) as error:
         message = f"checkpoint {manifest.checkpoint} is not pinned, so its job may delete it while it is read: {error}"
         print("warning:", "".join(filter(str.isprintable, message)), file=sys.stderr)  # It quotes the store.

@@ -16,7 +16,8 @@ from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.locations import Location, StoredFile
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.parts import CheckpointPart, FileEntry
-from ciuic_store.repository import CheckpointRepository, UpdateKey
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.repository.updates import UpdateKey
 from ciuic_store.selection import ExportError
 
 
@@ -69,11 +70,11 @@ def open_newest_version(
     version = Version()
     manifest = find_own_checkpoint(run, _list_lineage(run, attempts), version.problems)
     updates: dict[int, list[UpdateKey]] = {}
-    for update in run.list_updates():
+    for update in run.updates.list_updates():
         if update.attempt in attempts:
             updates.setdefault(update.slot, []).append(update)
-    version.chunks = run.list_chunks()
-    reader = run.open_reader(manifest, is_needed) if manifest else None
+    version.chunks = run.chunks.list_chunks()
+    reader = run.reader.open_reader(manifest, is_needed) if manifest else None
 
     writers = {}
     file_count = 0
@@ -104,8 +105,8 @@ def _find_run_attempts(starts: Sequence[int], attempt: int | None) -> range:
 
 
 def _list_lineage(run: CheckpointRepository, attempts: range) -> list[CheckpointId]:
-    committed = [checkpoint for checkpoint in run.list_checkpoints() if checkpoint.attempt in attempts]
-    links = [link for link in run.list_attempts() if link.attempt in attempts]
+    committed = [checkpoint for checkpoint in run.catalog.list_checkpoints() if checkpoint.attempt in attempts]
+    links = [link for link in run.attempts.list_attempts() if link.attempt in attempts]
     writers = [checkpoint.attempt for checkpoint in committed] + [link.attempt for link in links]
     return filter_by_lineage(committed, max(writers, default=0), links)
 
@@ -116,7 +117,7 @@ def find_own_checkpoint(
     """Return the first checkpoint that a script has saved itself. Damaged ones before it are added to `problems`."""
     for checkpoint in newest_first:
         try:
-            manifest = run.get_manifest(checkpoint)
+            manifest = run.catalog.get_manifest(checkpoint)
         except ObjectNotFoundError:
             continue  # Retention has deleted it since the listing.
         except DamagedCheckpointError as error:
@@ -141,7 +142,7 @@ def _open_newer_update(
         if update.attempt < newest_first[0].attempt:
             break  # The later attempt has deleted the chunks that it no longer needed.
         try:
-            location = run.read_update(update, is_needed)
+            location = run.updates.read_update(update, is_needed)
             if not _follows(update, location.part, manifest):
                 continue
             for chunk, size_bytes in location.part.list_chunks().items():

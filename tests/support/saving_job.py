@@ -206,7 +206,7 @@ class SavingJob:
         local = set.intersection(
             *(set(pod.saves.verify(item)) for pod, item in zip(self.pods, directives, strict=True))
         )
-        candidates = filter_by_lineage(local.union(self.run.list_checkpoints()), attempt - 1, self.lineage)
+        candidates = filter_by_lineage(local.union(self.run.catalog.list_checkpoints()), attempt - 1, self.lineage)
         checkpoint = next((item for item in candidates if item.step <= at_most_step), None)
         self.lineage += (Attempt(attempt=attempt, parent=parent, restored=checkpoint),)
 
@@ -248,10 +248,12 @@ class SavingJob:
         for pod in self.pods:
             for upload in pod.saves.list_pending()[:1]:
                 try:
-                    pod.saves.upload(upload, lambda shard: self.run.put_shard(*shard) if shard else None, lambda: True)
+                    pod.saves.upload(
+                        upload, lambda shard: self.run.writer.put_shard(*shard) if shard else None, lambda: True
+                    )
                 except SourceDamagedError:
                     pod.saves.abandon(upload.checkpoint)
-                self.run.commit(upload.checkpoint, self.lineage, len(self.pods))
+                self.run.writer.commit(upload.checkpoint, self.lineage, len(self.pods))
 
     def update_mirror(self) -> None:
         for pod in self.pods:
@@ -289,14 +291,14 @@ class SavingJob:
         self.pods[slot] = Pod(self, slot, root)
 
     def list_steps(self) -> list[int]:
-        return sorted(checkpoint.step for checkpoint in self.run.list_checkpoints())
+        return sorted(checkpoint.step for checkpoint in self.run.catalog.list_checkpoints())
 
     def read_stored(self, checkpoint: CheckpointId | None = None) -> dict[str, str]:
-        files = read_stored_files(self.base / "store/run", str(checkpoint or max(self.run.list_checkpoints())))
+        files = read_stored_files(self.base / "store/run", str(checkpoint or max(self.run.catalog.list_checkpoints())))
         return {name: data.decode() for name, data in files.items()}
 
     def count_stored_bytes(self) -> int:
-        return sum(self.run.list_chunks().values())
+        return sum(self.run.chunks.list_chunks().values())
 
 
 def save_state(job: SavingJob, step: int, name: str = "last.pt", size_bytes: int = 2) -> None:

@@ -28,7 +28,7 @@ def view_part(part: CheckpointPart) -> LocalPart:
 
 def upload_part(run: CheckpointRepository, local: LocalPart, writer: ChunkWriter | None = None) -> CheckpointPart:
     stored = (writer or ChunkWriter(run)).upload(local, lambda: True)
-    run.put_shard(*stored.build_shard(local.slot))
+    run.writer.put_shard(*stored.build_shard(local.slot))
     return stored
 
 

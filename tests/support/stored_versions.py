@@ -49,14 +49,14 @@ def store_update(
 ) -> None:
     """Store an update, by default a final one, of the checkpoint that the attempt has taken at `step`."""
     part = store_files(run, files, CheckpointId(step, attempt), slot, **{"is_final": True} | fields)
-    run.put_update(attempt, slot, part)
+    run.updates.put_update(attempt, slot, part)
 
 
 def store_checkpoint(run: CheckpointRepository, step: int, *pods: Files, attempt: int = 1, **fields: Any) -> None:
     checkpoint = CheckpointId(step, attempt)
     for slot, files in enumerate(pods):
-        run.put_shard(*store_files(run, files, checkpoint, slot, nodes=len(pods), **fields).build_shard(slot))
-    assert not run.commit(checkpoint, [Attempt(attempt=attempt)], len(pods))
+        run.writer.put_shard(*store_files(run, files, checkpoint, slot, nodes=len(pods), **fields).build_shard(slot))
+    assert not run.writer.commit(checkpoint, [Attempt(attempt=attempt)], len(pods))
 
 
 def list_newest_names(config: StoreConfig) -> set[str]:

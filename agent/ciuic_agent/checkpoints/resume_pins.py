@@ -51,12 +51,14 @@ class ResumePins:
 
     def pin_finite(self, step: int, is_on_lineage: Callable[[CheckpointId], bool]) -> None:
         """Pin the script's newest own checkpoint in the store that is not after `step`. Raises StoreError."""
-        candidates = (item for item in self._repository.list_checkpoints() if item.step <= step and is_on_lineage(item))
+        candidates = (
+            item for item in self._repository.catalog.list_checkpoints() if item.step <= step and is_on_lineage(item)
+        )
         for checkpoint in sorted(candidates, reverse=True):
             if checkpoint == self._finite:
                 return
             with suppress(ObjectNotFoundError, DamagedCheckpointError, PinRefusedError):
-                if not self._repository.get_manifest(checkpoint).is_automatic:
+                if not self._repository.catalog.get_manifest(checkpoint).is_automatic:
                     self._add(PinKind.FINITE, checkpoint)
                     self._remove_unneeded(set())
                     self._finite = checkpoint
@@ -65,8 +67,8 @@ class ResumePins:
     def _add(self, kind: PinKind, checkpoint: CheckpointId) -> None:
         if any((pin.kind, pin.checkpoint) == (kind, checkpoint) for pin in self._repository.pins.read().values()):
             return
-        manifest = self._repository.get_manifest(checkpoint)
-        self._repository.pin(manifest, user="DeepSeekJob", reason=REASONS[kind], expires=None, kind=kind)
+        manifest = self._repository.catalog.get_manifest(checkpoint)
+        self._repository.retention.pin(manifest, user="DeepSeekJob", reason=REASONS[kind], expires=None, kind=kind)
         logger.info("pinned checkpoint %s because %s", checkpoint, REASONS[kind])
 
     def _remove_unneeded(self, judged: set[CheckpointId | None]) -> None:

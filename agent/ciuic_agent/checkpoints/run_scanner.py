@@ -141,13 +141,13 @@ class RunScanner:
                 # This precedes the claim, or the next job could take the earlier run for this job's unfinished one.
                 store.archive.put_run_start(directive.run_start)
             if self._claimed_attempt < directive.attempt:
-                other = store.claim(self._build_owner(directive.attempt), directive.take_over)
+                other = store.claims.claim(self._build_owner(directive.attempt), directive.take_over)
                 if other is not None:
                     raise RunNotOwnedError(f"the run belongs to {self._describe_owner(other)}")
                 self._claimed_attempt = directive.attempt
             # Every commit claims first, so no checkpoint is newer than the fingerprint.
             if self.must_record_fingerprint:
-                store.put_fingerprint(self._config.fingerprint)
+                store.files.put_fingerprint(self._config.fingerprint)
                 self._has_recorded_fingerprint = True
             return True
 
@@ -169,7 +169,9 @@ class RunScanner:
 
     def owns(self, attempt: int) -> bool:
         """Return whether this attempt still owns the run. A successor claims the run before listing checkpoints."""
-        return self._store is not None and self._store.read_owner() == self._build_owner(attempt)
+        if self._store is None:
+            return False
+        return self._store.claims.read_owner(self._config.job_uid) == self._build_owner(attempt)
 
     def _build_owner(self, attempt: int) -> Owner:
         config = self._config
@@ -211,23 +213,23 @@ class RunScanner:
         store = self._store
         if store is None:
             raise StoreRejectedError(self._store_error)
-        store.ping()  # This distinguishes an unresponsive store from a slow listing.
+        store.access.ping()  # This distinguishes an unresponsive store from a slow listing.
         self._pending_scan = None
         if self._has_create_if_absent is None:
             # A unique name keeps a delayed request of an earlier probe from changing the result.
-            self._has_create_if_absent = store.probe(f"{self._boot_id}-{uuid.uuid4().hex[:6]}")
+            self._has_create_if_absent = store.access.probe(f"{self._boot_id}-{uuid.uuid4().hex[:6]}")
         try:
             self.claim()
         except RunNotOwnedError as error:
             logger.warning("%s", error)
-        owner = store.read_owner()
+        owner = store.claims.read_owner(self._config.job_uid)
         owner_uid = owner.uid if owner is not None else ""
         if owner_uid != self._owner_uid:
             self._owner_uid, self._run_start = owner_uid, store.archive.read_run_start()
         run_start = self._run_start
         if self.directive is not None:
             run_start = max(run_start, self.directive.run_start)
-        attempts = [link for link in store.list_attempts() if link.attempt >= run_start]
+        attempts = [link for link in store.attempts.list_attempts() if link.attempt >= run_start]
         valid, errors, compatibility_key = self._check_manifests(store, attempts, attempt, run_start)
         return RunState(
             store=StoreState.OK,
@@ -243,7 +245,7 @@ class RunScanner:
             changed_settings=self._compare_settings(store, is_from_script=bool(valid) and not compatibility_key),
             scanned_attempt=attempt,
             claimed_attempt=self._claimed_attempt,
-            highest_attempt=store.highest_attempt() if attempt == 0 else 0,
+            highest_attempt=store.catalog.highest_attempt() if attempt == 0 else 0,
         )
 
     def _compare_settings(self, store: CheckpointRepository, *, is_from_script: bool) -> tuple[str, ...]:
@@ -251,7 +253,7 @@ class RunScanner:
             return ()
         if is_from_script:
             return ("command was replaced with training",)
-        return describe_differences(store.read_fingerprint(), self._config.fingerprint)
+        return describe_differences(store.files.read_fingerprint(), self._config.fingerprint)
 
     def _check_manifests(
         self, store: CheckpointRepository, recorded: Sequence[Attempt], attempt: int, run_start: int
@@ -268,7 +270,7 @@ class RunScanner:
             tip = directive.parent
         if tip is None:
             tip = max((link.attempt for link in attempts), default=0)
-        checkpoints = {checkpoint for checkpoint in store.list_checkpoints() if checkpoint.attempt >= run_start}
+        checkpoints = {checkpoint for checkpoint in store.catalog.list_checkpoints() if checkpoint.attempt >= run_start}
         self._checked = {checkpoint: self._checked[checkpoint] for checkpoint in self._checked.keys() & checkpoints}
         valid: list[CheckpointId] = []
         errors: list[str] = []
@@ -295,8 +297,8 @@ class RunScanner:
         if cached is not None and not cached.error:
             return cached
         try:
-            manifest = store.get_manifest(checkpoint)
-            store.check_present(manifest)
+            manifest = store.catalog.get_manifest(checkpoint)
+            store.reader.check_present(manifest)
             result = _ManifestCheck(
                 compatibility_key=manifest.compatibility_key,
                 error=manifest.find_size_obstacle(self._config.nodes * self._config.ranks_per_node),

@@ -149,7 +149,7 @@ def fetch_checkpoint(
         if repository is None:
             raise peer_error
         try:
-            tier.write_stream(checkpoint, repository.read_shard(checkpoint, rank, tier.world_size, is_needed))
+            tier.write_stream(checkpoint, repository.reader.read_shard(checkpoint, rank, tier.world_size, is_needed))
         except (DamagedCheckpointError, ObjectNotFoundError):
             if isinstance(peer_error, StoreUnreachableError):  # The peer may have a valid shard, so retry the restore.
                 raise peer_error from None

@@ -214,7 +214,7 @@ class Uploader:
             has_update = self._source.has_final_update()
             waiting = len(self._uncommitted.keys() | pending) or int(has_update)
             now = self._clock()
-            parts = self._repository.parts_uploaded
+            parts = self._repository.store.parts_uploaded
             if not (pending or has_update) or parts != self._parts_at_progress:
                 self._parts_at_progress = parts
                 self._progress_at = now
@@ -240,7 +240,7 @@ class Uploader:
                 size_bytes=self._size_bytes,
                 bytes_per_second=self._bytes_per_second,
                 message=message,
-                stored=self._repository.stored if has_inventory else None,
+                stored=self._repository.retention.stored if has_inventory else None,
             )
 
     def is_done(self) -> bool:
@@ -333,7 +333,7 @@ class Uploader:
             if first:
                 self._failing_since = self._clock()
             self._message = message
-            self._parts_at_last_failure = self._repository.parts_uploaded
+            self._parts_at_last_failure = self._repository.store.parts_uploaded
         if first:
             logger.warning("checkpoint upload failed and will be retried: %s", message)
 
@@ -360,10 +360,10 @@ class Uploader:
         if not is_rollback or context.slot != 0 or context.attempt == self._recorded_rollback_attempt:
             return
         with suppress(WriteConflictError, RunNotOwnedError):  # the next commit logs these errors
-            if self._repository.list_checkpoints():
+            if self._repository.catalog.list_checkpoints():
                 if not self._claim():
                     return  # the operator has not requested the claim yet
-                self._repository.record_lineage(context.attempt, context.lineage)
+                self._repository.attempts.record_lineage(context.attempt, context.lineage)
         self._recorded_rollback_attempt = context.attempt
 
     def _get_step_to_pin(self) -> int | None:
@@ -414,7 +414,7 @@ class Uploader:
             if shard is None:
                 self._queue_commit(checkpoint, context)
                 return
-            self._repository.put_shard(shard.record, shard.body)
+            self._repository.writer.put_shard(shard.record, shard.body)
             self._slowest_shard_seconds = max(self._slowest_shard_seconds, self._clock() - started_at)
             self._queue_commit(checkpoint, context)
             size_bytes = shard.record.size_bytes + sum(shard.record.chunks.values())
@@ -432,7 +432,7 @@ class Uploader:
         """Note that a shard is in the store. On slot 0, its checkpoint now waits for the other shards."""
         with self._lock:
             self._waiting_since = None
-            self._parts_at_progress = self._repository.parts_uploaded
+            self._parts_at_progress = self._repository.store.parts_uploaded
             self._progress_at = self._clock()  # A small shard has no parts.
             if self._context.commits and self._is_wanted(checkpoint, origin) and checkpoint not in self._abandoned:
                 self._uncommitted[checkpoint] = _PendingCommit(self._clock())
@@ -450,7 +450,7 @@ class Uploader:
             try:
                 if not self._claim():
                     return False
-                missing = self._repository.commit(checkpoint, context.lineage, context.shard_count)
+                missing = self._repository.writer.commit(checkpoint, context.lineage, context.shard_count)
             except (WriteConflictError, RunNotOwnedError) as error:
                 logger.warning("checkpoint %s cannot be committed: %s", checkpoint, error)
                 self._abandon(checkpoint)
@@ -490,7 +490,7 @@ class Uploader:
         is_superseded = committed is not None and checkpoint < committed  # Other pods may have skipped it.
         if not is_late and not is_superseded:
             return False
-        chunks = self._repository.count_chunks(checkpoint)
+        chunks = self._repository.chunks.count_chunks(checkpoint)
         if chunks <= pending.chunks:
             return True
         pending.since = self._clock()
@@ -559,7 +559,7 @@ class Uploader:
         self._deletions = self._apply_retention(context, needs_space=True)
         while self._delete_next():
             pass
-        stored = self._repository.stored
+        stored = self._repository.retention.stored
         if self._applied_policy is None or stored is None:
             return ""
         return (
@@ -600,7 +600,7 @@ class Uploader:
             return
         self._pin_finite_checkpoint()
         unpinned = self._pins.apply(keep.pins)
-        run = self._repository.take_inventory(context.attempt, context.lineage, now - MIN_ABANDONED_AGE)
+        run = self._repository.retention.take_inventory(context.attempt, context.lineage, now - MIN_ABANDONED_AGE)
         self._inventoried_attempt = context.attempt
         run = self._add_local_knowledge(run, context, unpinned, needs_space=needs_space)
         causes = select_deletions(run, keep)
@@ -608,22 +608,22 @@ class Uploader:
         if not applies_policy:
             causes = {checkpoint: cause for checkpoint, cause in causes.items() if cause is Cause.INCOMPLETE}
         deleted = 0
-        for checkpoint in self._repository.delete_checkpoints(causes, may_delete):
+        for checkpoint in self._repository.retention.delete_checkpoints(causes, may_delete):
             deleted += 1
             if run.committed.get(checkpoint, Traits()).chunks:  # The next upload may leave no time for the rest.
-                self._repository.delete_unused_chunks(run, may_delete)
+                self._repository.retention.delete_unused_chunks(run, may_delete)
             yield checkpoint
         if needs_space or (not deleted and any(traits.chunks for traits in run.committed.values())):
-            self._repository.delete_unused_chunks(run, may_delete)
+            self._repository.retention.delete_unused_chunks(run, may_delete)
         if applies_policy and deleted == len(causes):
             self._applied_policy = context.attempt, keep
 
         is_gc_due = self._clock() - self._last_gc_at > GC_INTERVAL_SECONDS
         if is_gc_due:
             self._last_gc_at = self._clock()
-            self._repository.delete_old_records(run, now, may_delete)
+            self._repository.leftovers.delete_old_records(run, now, may_delete)
         if is_gc_due or needs_space:
-            self._repository.abort_stale_uploads(run, now, may_delete)
+            self._repository.leftovers.abort_stale_uploads(run, now, may_delete)
 
     def _add_local_knowledge(
         self, run: Inventory, context: UploadContext, unpinned: set[CheckpointId], *, needs_space: bool

@@ -86,7 +86,9 @@ class DiagnosticsRecorder:
         """Return the URI of the uploaded file, or None if there is no store or the upload has failed."""
         if self.store is None:
             return None
-        uri = await run_in_thread(self.upload_threads, partial(self.store.put_file, f"diagnostics/{name}", content))
+        uri = await run_in_thread(
+            self.upload_threads, partial(self.store.files.put_file, f"diagnostics/{name}", content)
+        )
         if isinstance(uri, Exception):
             logger.warning("diagnostics file %s could not be uploaded: %s", name, uri)
             return None

@@ -114,7 +114,7 @@ class Project:
         if isinstance(error, PreparationError):
             return error
         if isinstance(error, ObjectNotFoundError):
-            uri = self._repository.get_code_uri(self._digest)
+            uri = self._repository.code.get_code_uri(self._digest)
             cause = f"The code did not appear at {uri} within {UPLOAD_TIMEOUT_SECONDS / 60:.0f} minutes."
             return PreparationError(cause, UPLOAD_AGAIN, is_permanent=not has_run)
         if isinstance(error, StoreError):
@@ -150,9 +150,9 @@ class Project:
         (self._state_dir / ".gitignore").write_text("*\n")
         is_new = not self._marker.exists()
         if not self._snapshot.is_downloaded:
-            chunks = self._repository.read_code(self._digest)
+            chunks = self._repository.code.read_code(self._digest)
             self._announce("Downloading the code")
-            self._snapshot.receive(chunks, self._repository.get_code_uri(self._digest))
+            self._snapshot.receive(chunks, self._repository.code.get_code_uri(self._digest))
         if is_new:
             self._snapshot.extract()
         if is_new and self._config.requirements is not None:

@@ -177,10 +177,10 @@ class Installer:
         protected = {} if REPLACE_TORCH in text else list_torch_packages(image.path)
         identity = repr((image.version, image.machine, sorted(protected.items()), self._config.requirements))
         image_hash = hashlib.sha256(identity.encode()).hexdigest()[:12]
-        recorded = self._repository.read_requirements(self._digest, image_hash)
+        recorded = self._repository.code.read_requirements(self._digest, image_hash)
         if recorded is None:  # This pod may be the first.
             self._install_requested(image, protected, ())
-            recorded = self._repository.record_requirements(self._digest, image_hash, self._freeze(image))
+            recorded = self._repository.code.record_requirements(self._digest, image_hash, self._freeze(image))
             if recorded != self._freeze(image):
                 logger.info("another pod has resolved other versions first, so this pod installs those")
                 self._install_recorded(self._create_environment(), protected, recorded)

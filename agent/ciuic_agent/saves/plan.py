@@ -198,7 +198,7 @@ def open_stored(
     """Return the store as a place of a checkpoint, if the job has one. It is contacted only when a part is opened."""
     if repository is None:
         return []
-    open_reader = cache(lambda: repository.open_reader(repository.get_manifest(checkpoint), is_needed))
+    open_reader = cache(lambda: repository.reader.open_reader(repository.catalog.get_manifest(checkpoint), is_needed))
     lock = threading.Lock()
 
     def locate(slot: int) -> Location:

@@ -271,7 +271,7 @@ class JointRestore:
         self._watch(plan)
         is_stored = any(entry.extents for entry in plan.part.files.values())
         if self._repository is not None and is_stored and not disk.journal.attempt and not self.staging.parts:
-            writer = self._repository.find_writer(plan.part.checkpoint)
+            writer = self._repository.catalog.find_writer(plan.part.checkpoint)
             # An earlier job of this run may have used the volume.
             if writer != self._config.job_uid and not disk.is_empty(disk.home):
                 disk.load_journal(writer)
@@ -362,7 +362,10 @@ class JointRestore:
             return {}
         token = saved.token if saved else NO_CHECKPOINT
         read = partial(
-            self._repository.open_update, token=token, run_start=self.directive.run_start, is_needed=self._is_needed
+            self._repository.updates.open_update,
+            token=token,
+            run_start=self.directive.run_start,
+            is_needed=self._is_needed,
         )
         updates = {}
         for slot, location in zip(slots, run_concurrently(read, slots), strict=True):
@@ -453,7 +456,7 @@ class JointRestore:
         batches = self.disk.journal.list_next_batches(part)
         if not batches and self._repository is not None:
             with suppress(StoreError, DamagedCheckpointError):
-                return self._repository.read_next_batches(part.checkpoint, self.directive.slot)
+                return self._repository.reader.read_next_batches(part.checkpoint, self.directive.slot)
         return batches
 
     # --- The directory of an automatic save ---

@@ -392,7 +392,8 @@ class ScriptSource(CheckpointSource):
             # A part with an unreadable record must not stay pending.
             with finishing_upload(tier, upload), suppress(SnapshotNotFoundError):
                 local = tier.open(checkpoint)
-                if checkpoint in self._repository.list_checkpoints():  # Another pod has uploaded its copy of the part.
+                if checkpoint in self._repository.catalog.list_checkpoints():
+                    # Another pod has uploaded its copy of the part.
                     put_shard(None)
                 else:
                     put_shard(writer.upload(local, is_needed).build_shard(number))
@@ -478,13 +479,13 @@ class ScriptSource(CheckpointSource):
             writer.forget(attempt.mapped)
             attempt.mapped = set()
         stored = writer.upload(self.staging.view(update), is_needed)
-        self._repository.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)
+        self._repository.updates.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)
         self._stored_files = _list_versions(stored)
         used = stored.list_chunks().keys()
         if update is attempt.final_update:
             attempt.missing += map(update.get_path, writer.changed)
         elif not update.is_final:
-            self._repository.delete_chunks(self._update_chunks - used)
+            self._repository.chunks.delete_chunks(self._update_chunks - used)
             self._update_chunks &= used
         self._update_chunks |= used - before
 
@@ -496,7 +497,7 @@ class ScriptSource(CheckpointSource):
             return
         batches = self._disk.journal.list_next_batches(part)
         if batches and batches != self._uploaded_batches:
-            self._repository.put_next_batches(part.checkpoint, self._disk.slot, batches)
+            self._repository.writer.put_next_batches(part.checkpoint, self._disk.slot, batches)
             self._uploaded_batches = batches
 
     def _check_room(self, attempt: Attempt) -> None:

@@ -98,8 +98,8 @@ def list_checkpoints(
     location = run_options.locate(cluster, name)
     with open_repository(cluster, location) as repository:
         entries = checkpoints.list_checkpoints(repository)
-        results = repository.find_results()
-        sizes = repository.measure_directories()
+        results = repository.files.find_results()
+        sizes = repository.files.measure_directories()
     if output is not OutputFormat.TABLE:
         listing = {"run": location.uri, "checkpoints": entries, "results": results, "storedBytes": sizes}
         print_data(listing, output)
@@ -268,8 +268,8 @@ def pin_checkpoint(
     location = run_options.locate(cluster, name)
     with open_repository(cluster, location) as repository:
         manifest = select_checkpoint(repository, requested)
-        repository.check_present(manifest)
-        repository.pin(manifest, user=user, reason=reason, expires=expires)
+        repository.reader.check_present(manifest)
+        repository.retention.pin(manifest, user=user, reason=reason, expires=expires)
     out.print(f"Checkpoint {manifest.checkpoint} is pinned until {expiry}.")
 
 

@@ -77,7 +77,7 @@ def open_repository(cluster: Cluster, location: RunLocation) -> Iterator[Checkpo
 
 def list_checkpoints(run: CheckpointRepository) -> list[CheckpointEntry]:
     """Return the committed checkpoints, newest first. Shards are checked for their size but not read."""
-    times = run.list_commit_times()
+    times = run.catalog.list_commit_times()
     current = list_current_checkpoints(run)
     best = find_best_checkpoint(run)
     pins = _read_active_pins(run).values()
@@ -97,13 +97,13 @@ def list_checkpoints(run: CheckpointRepository) -> list[CheckpointEntry]:
         elif checkpoint not in current:
             entry.state = CheckpointState.ABANDONED
         try:
-            manifest = run.get_manifest(checkpoint)
+            manifest = run.catalog.get_manifest(checkpoint)
             entry.shards = manifest.world_size
             entry.size_bytes = manifest.size_bytes
             entry.automatic = manifest.is_automatic
-            run.check_present(manifest)
+            run.reader.check_present(manifest)
         except (DamagedCheckpointError, ObjectNotFoundError) as error:
-            if checkpoint not in run.list_checkpoints():
+            if checkpoint not in run.catalog.list_checkpoints():
                 continue  # The job has deleted it in the meantime.
             entry.state = CheckpointState.DAMAGED
             entry.damage = str(error)
@@ -160,23 +160,23 @@ def prune_checkpoints(
     `status` is that of the run's job, if it exists. `abandoned` includes recent abandoned checkpoints, and
     `earlier_runs` those of the runs before the current one. Raises ClientError.
     """
-    owner = run.read_owner()
+    owner = run.claims.read_owner("")
     now = datetime.now(UTC)
 
     def is_unchanged() -> bool:
         """Check that no new attempt has begun, which could restore any checkpoint."""
         is_known = owner is None or status is None or owner.attempt <= status.attempt
-        if not is_known or run.read_owner() != owner:
+        if not is_known or run.claims.read_owner("") != owner:
             raise ClientError("a job has started or restarted in this run since the command began; run it again")
         return True
 
     abandoned_before = now if abandoned else now - MIN_ABANDONED_AGE
-    inventory = run.take_inventory(find_last_attempt(run), (), abandoned_before)
+    inventory = run.retention.take_inventory(find_last_attempt(run), (), abandoned_before)
     committed = dict(inventory.committed)
     protected = set(inventory.protected)
     for checkpoint, traits in inventory.committed.items():
         try:
-            run.check_present(run.get_manifest(checkpoint))
+            run.reader.check_present(run.catalog.get_manifest(checkpoint))
         except (DamagedCheckpointError, ObjectNotFoundError):  # It must not take the place of an intact one.
             committed[checkpoint] = traits._replace(is_damaged=True)
     if status is not None:
@@ -192,11 +192,11 @@ def prune_checkpoints(
     sizes = {checkpoint: traits.size_bytes for checkpoint, traits in committed.items()}
     selected: Iterable[CheckpointId] = causes
     if delete:
-        selected = run.delete_checkpoints(causes, is_unchanged)
+        selected = run.retention.delete_checkpoints(causes, is_unchanged)
     for checkpoint in selected:
         yield Deletion(checkpoint, causes[checkpoint], sizes.get(checkpoint))
     if delete:
-        run.abort_stale_uploads(inventory, now, is_unchanged)
+        run.leftovers.abort_stale_uploads(inventory, now, is_unchanged)
 
 
 def parse_checkpoint(text: str | None) -> CheckpointSelector:

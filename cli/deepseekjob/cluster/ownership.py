@@ -1,4 +1,4 @@
-"""Tells which objects below a run's prefix belong to which jobs. `ciuic_store.repository` describes the keys.
+"""Tells which objects below a run's prefix belong to which jobs. `ciuic_store.repository.layout` has the keys.
 
 The name of a directory proves nothing, because the prefix may be a folder with other files. An object belongs to a job
 if its key has the job's UID, or an attempt number that the claims assign to the job.
@@ -13,7 +13,7 @@ from ciuic_api.training.spec import EXPORT_DIRECTORY, EXPORT_PROVENANCE
 from ciuic_api.wire.messages import Owner
 from ciuic_store.backends.base import ObjectInfo
 from ciuic_store.claims import Claim
-from ciuic_store.repository import RESULTS_DIRECTORY, RESULTS_LISTING
+from ciuic_store.repository.layout import RESULTS_DIRECTORY, RESULTS_LISTING
 from ciuic_store.results import RESULTS_RECORD, ResultsRecord
 from ciuic_store.run_archive import RunSummary
 

@@ -248,14 +248,14 @@ def download_checkpoint(
 
     Raises ClientError, DamagedCheckpointError, ExportError, OSError or StoreError.
     """
-    if not run.list_checkpoints():
+    if not run.catalog.list_checkpoints():
         raise ClientError(f"{location.uri} has no checkpoint; without --checkpoint, its files are downloaded")
     with hold_checkpoint(run, requested, "download") as manifest:
-        reader = run.open_reader(manifest)
+        reader = run.reader.open_reader(manifest)
         subject = f"the checkpoint of step {manifest.checkpoint.step}"
         if manifest.has_files:
             return _download(subject, list_saved_files(reader), target)
-        download = _download(subject, _list_shards(reader, run.find_writer(manifest.checkpoint)), target)
+        download = _download(subject, _list_shards(reader, run.catalog.find_writer(manifest.checkpoint)), target)
     report_hint("These are the shards of all ranks. `kubectl deepseek checkpoints export` writes a Hugging Face model.")
     return download
 

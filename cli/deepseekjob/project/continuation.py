@@ -167,15 +167,15 @@ def copy_checkpoint(cluster: Cluster, continuation: Continuation) -> None:
         return
     with open_run_store(cluster, target) as store:
         old, new = (CheckpointRepository(store, run.prefix, compatibility_key="") for run in (source, target))
-        if new.read_owner() is not None:
+        if new.claims.read_owner("") is not None:
             raise ClientError(f"{target.uri} has the run of an earlier job; choose another --name")
         if manifest is not None:
             checkpoint = manifest.checkpoint
-            is_copied = max(new.list_checkpoints(), default=None) == checkpoint
-            if is_copied and new.find_writer(checkpoint) == old.find_writer(checkpoint):
+            is_copied = max(new.catalog.list_checkpoints(), default=None) == checkpoint
+            if is_copied and new.catalog.find_writer(checkpoint) == old.catalog.find_writer(checkpoint):
                 return
             if manifest.compatibility_key:  # The built-in trainer warns about changed settings.
-                new.put_fingerprint(old.read_fingerprint())
+                new.files.put_fingerprint(old.files.read_fingerprint())
             report_hint(f"Copying the newest checkpoint (about {format_bytes(manifest.size_bytes)}).")
     # The pod selects and pins it, because a running job may have deleted the planned one by the time that the pod
     # starts.

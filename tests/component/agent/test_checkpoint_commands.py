@@ -24,7 +24,7 @@ def open_run(directory: Path, uid: str = "mine") -> CheckpointRepository:
 def source(tmp_path: Path) -> Path:
     """Return a run that was rolled back from step 30 to step 10 and has reached step 20 again."""
     run = open_run(tmp_path / "source")
-    run.claim(owner(1), "")
+    run.claims.claim(owner(1), "")
     base, *_ = (save(run, step, FIRST) for step in (10, 20, 30))
     save(run, 20, attempt_link(2, 1, base))
     return tmp_path / "source"
@@ -47,17 +47,17 @@ def test_fork_copies_the_step_of_the_current_lineage(source: Path, tmp_path: Pat
     with pytest.raises(SystemExit, match="already in use"):
         main(arguments)
     fork = open_run(tmp_path / "fork", "new")
-    assert fork.claim(owner(3, "new"), "") is None
-    assert fork.list_checkpoints() == [checkpoint] and read(fork, checkpoint, 1) == content(checkpoint, 1)
+    assert fork.claims.claim(owner(3, "new"), "") is None
+    assert fork.catalog.list_checkpoints() == [checkpoint] and read(fork, checkpoint, 1) == content(checkpoint, 1)
 
 
 def test_fork_copies_the_code_and_its_package_versions(source: Path, tmp_path: Path) -> None:
-    open_run(source).record_requirements("sha256:ab", "image", "six==1.0")
+    open_run(source).code.record_requirements("sha256:ab", "image", "six==1.0")
     (source / "code/ab.tar.gz").write_bytes(b"code")
     main(["fork", str(source), str(tmp_path / "fork")])
     fork = open_run(tmp_path / "fork")
-    assert b"".join(fork.read_code("sha256:ab")) == b"code"
-    assert fork.read_requirements("sha256:ab", "image") == "six==1.0"
+    assert b"".join(fork.code.read_code("sha256:ab")) == b"code"
+    assert fork.code.read_requirements("sha256:ab", "image") == "six==1.0"
 
 
 def test_failed_fork_commits_nothing_and_can_be_repeated(source: Path, tmp_path: Path) -> None:
@@ -66,10 +66,10 @@ def test_failed_fork_commits_nothing_and_can_be_repeated(source: Path, tmp_path:
     corrupt_file(source / "steps/20.a2.mine/rank-00001")
     with pytest.raises(SystemExit, match="fails its checksum"):
         main(arguments)
-    assert fork.list_attempts() and not fork.list_checkpoints()
+    assert fork.attempts.list_attempts() and not fork.catalog.list_checkpoints()
     corrupt_file(source / "steps/20.a2.mine/rank-00001")  # This flips the bit back.
     main(arguments)
-    assert fork.list_checkpoints() == [CheckpointId(20, 2)]
+    assert fork.catalog.list_checkpoints() == [CheckpointId(20, 2)]
 
 
 def test_export_merges_the_files_of_all_pods(tmp_path: Path, s3: S3Server, credentials: None) -> None:
@@ -83,7 +83,7 @@ def test_export_merges_the_files_of_all_pods(tmp_path: Path, s3: S3Server, crede
         upload_part(
             run, view_part(describe_part(root, checkpoint, slot, WORLD, name="step-10", kind=SaveKind.DECLARED))
         )
-    run.commit(checkpoint, (FIRST,), WORLD)
+    run.writer.commit(checkpoint, (FIRST,), WORLD)
     arguments = ["export", str(tmp_path / "run"), f"s3://{s3.bucket}/model", f"--endpoint={s3.endpoint}"]
     main(arguments)
     exported = {name: (s3.bucket_path / "model" / name).read_text() for name in s3.objects("model")}

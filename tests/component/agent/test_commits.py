@@ -15,12 +15,12 @@ def test_checkpoint_is_visible_only_after_commit(s3: S3Server, run: CheckpointRe
     old = save(run, 10, FIRST)
     new = CheckpointId(20, 1)
     put(run, new, 0)
-    assert run.commit(new, (FIRST,), WORLD) == [1]
+    assert run.writer.commit(new, (FIRST,), WORLD) == [1]
     put(run, new, 1)
     assert scan_run(s3, run).manifests == (old,)  # as after a crash between the last shard and the manifest
-    assert run.commit(new, (FIRST,), WORLD) == []
+    assert run.writer.commit(new, (FIRST,), WORLD) == []
     assert scan_run(s3, run).manifests == (new, old)
-    assert run.commit(new, (FIRST,), WORLD) == []  # a retry, as after a lost response
+    assert run.writer.commit(new, (FIRST,), WORLD) == []  # a retry, as after a lost response
 
 
 def test_shard_without_a_record_counts_as_missing(s3: S3Server, run: CheckpointRepository) -> None:
@@ -28,7 +28,7 @@ def test_shard_without_a_record_counts_as_missing(s3: S3Server, run: CheckpointR
     put(run, checkpoint, 0)
     put(run, checkpoint, 1)
     file(s3, "steps/10.a1/rank-00001.json").unlink()
-    assert run.commit(checkpoint, (FIRST,), WORLD) == [1]
+    assert run.writer.commit(checkpoint, (FIRST,), WORLD) == [1]
 
 
 def test_conflicting_attempts_with_the_same_number_cannot_both_commit(s3: S3Server, run: CheckpointRepository) -> None:
@@ -38,14 +38,14 @@ def test_conflicting_attempts_with_the_same_number_cannot_both_commit(s3: S3Serv
     put(other, checkpoint, 0)
     put(other, checkpoint, 1)
     with pytest.raises(WriteConflictError):
-        other.commit(checkpoint, (attempt_link(1, parent=0, restored=CheckpointId(5, 0)),), WORLD)
+        other.writer.commit(checkpoint, (attempt_link(1, parent=0, restored=CheckpointId(5, 0)),), WORLD)
     assert scan_run(s3, run).manifests == (CheckpointId(10, 1),)
 
 
 def test_existing_manifest_is_not_overwritten(s3: S3Server, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     with pytest.raises(WriteConflictError):
-        new_run(s3, compatibility_key="another").commit(checkpoint, (FIRST,), WORLD)
+        new_run(s3, compatibility_key="another").writer.commit(checkpoint, (FIRST,), WORLD)
 
 
 def test_ancestors_without_checkpoints_are_recorded(s3: S3Server, run: CheckpointRepository) -> None:
@@ -54,7 +54,7 @@ def test_ancestors_without_checkpoints_are_recorded(s3: S3Server, run: Checkpoin
     second = attempt_link(2, 1, base)
     third = attempt_link(3, 2, base)
     newest = save(run, 20, third, lineage=(FIRST, second))
-    assert run.list_attempts() == [FIRST, second, third]
+    assert run.attempts.list_attempts() == [FIRST, second, third]
     file(s3, "manifests/20.a3.json").unlink()
     assert scan_run(s3, new_run(s3), attempt=0).manifests == (base,)
     assert newest.attempt == 3
@@ -72,15 +72,15 @@ def test_commit_accepts_a_compacted_lineage(s3: S3Server, run: CheckpointReposit
 
 
 def test_claim_requires_a_current_attempt_or_a_takeover(run: CheckpointRepository) -> None:
-    assert run.claim(owner(1), "") is None
-    assert run.claim(owner(1), "") is None
-    assert run.claim(owner(3), "") is None
-    assert run.claim(owner(2), "") == owner(3)  # a delayed claim by a superseded attempt
-    assert run.claim(owner(4, "other"), "") == owner(3)
-    assert run.claim(owner(4, "other"), "unrelated") == owner(3)
-    assert run.claim(owner(4, "other"), "mine") is None  # an explicit takeover from the previous owner
-    assert run.read_owner() == owner(4, "other")
-    assert run.claim(owner(9), "") == owner(4, "other")
+    assert run.claims.claim(owner(1), "") is None
+    assert run.claims.claim(owner(1), "") is None
+    assert run.claims.claim(owner(3), "") is None
+    assert run.claims.claim(owner(2), "") == owner(3)  # a delayed claim by a superseded attempt
+    assert run.claims.claim(owner(4, "other"), "") == owner(3)
+    assert run.claims.claim(owner(4, "other"), "unrelated") == owner(3)
+    assert run.claims.claim(owner(4, "other"), "mine") is None  # an explicit takeover from the previous owner
+    assert run.claims.read_owner("mine") == owner(4, "other")
+    assert run.claims.claim(owner(9), "") == owner(4, "other")
 
 
 def test_claim_is_retryable_after_a_write_conflict(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,10 +89,10 @@ def test_claim_is_retryable_after_a_write_conflict(run: CheckpointRepository, mo
     def put(store: S3Store, key: str, data: bytes, **_: object) -> str:
         raise WriteConflictError(key)
 
-    assert run.probe("nonce")
+    assert run.access.probe("nonce")
     with monkeypatch.context() as busy:
         busy.setattr(S3Store, "put", put)
         with pytest.raises(StoreUnreachableError):
-            run.claim(owner(1), "")
-    assert run.read_owner() is None
-    assert run.claim(owner(1), "") is None
+            run.claims.claim(owner(1), "")
+    assert run.claims.read_owner("mine") is None
+    assert run.claims.claim(owner(1), "") is None

@@ -146,7 +146,7 @@ def new_pods(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
     monkeypatch.setattr(uploader, "MIN_ABANDONED_AGE", timedelta(0))
     store = KillableStore(s3.config())
     run = Pods(store, "template", tmp_path).open_repository()
-    assert run.claim(owner(1), "") is None
+    assert run.claims.claim(owner(1), "") is None
     for checkpoint in OLD_CHECKPOINTS:
         for rank in SLOTS:
             payload = memoryview(content(checkpoint, rank))
@@ -157,8 +157,8 @@ def new_pods(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
                 size_bytes=payload.nbytes,
                 crc32s=(),
             )
-            run.put_shard(record, MemoryReader(payload))
-        assert run.commit(checkpoint, (FIRST,), len(SLOTS)) == []
+            run.writer.put_shard(record, MemoryReader(payload))
+        assert run.writer.commit(checkpoint, (FIRST,), len(SLOTS)) == []
 
     def make(name: str) -> Pods:
         shutil.copytree(s3.bucket_path / "runs/template", s3.bucket_path / "runs" / name)  # with its attributes
@@ -169,8 +169,8 @@ def new_pods(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
 
 def find_restorable(run: CheckpointRepository, known_attempts: Sequence[Attempt]) -> CheckpointId:
     """Return the checkpoint that a job would restore, given the attempts in its status. A new job has none."""
-    attempts = merge_attempts(run.list_attempts(), known_attempts)
-    return filter_by_lineage(run.list_checkpoints(), attempts[-1].attempt, attempts)[0]
+    attempts = merge_attempts(run.attempts.list_attempts(), known_attempts)
+    return filter_by_lineage(run.catalog.list_checkpoints(), attempts[-1].attempt, attempts)[0]
 
 
 def test_newest_commit_survives_a_kill_after_any_request(new_pods: Callable[[str], Pods], s3: S3Server) -> None:
@@ -212,5 +212,5 @@ def assert_newest(pods: Pods, last: str) -> None:
     for_new_job = newest if "attempts/2.mine.json" in written else OLD_CHECKPOINTS[-1]
     assert find_restorable(pods.open_repository(), known_attempts=()) == for_new_job, last
     for checkpoint, rank in itertools.product({newest, for_new_job}, SLOTS):
-        shard = pods.open_repository().read_shard(checkpoint, rank, len(SLOTS))
+        shard = pods.open_repository().reader.read_shard(checkpoint, rank, len(SLOTS))
         assert b"".join(shard.read(0)) == content(checkpoint, rank), last

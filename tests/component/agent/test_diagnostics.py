@@ -268,7 +268,7 @@ async def test_late_upload_does_not_replace_newer_diagnostics() -> None:
     def put(name: str, _: bytes) -> str:
         return name if name.startswith("diagnostics/a2/") or unblocked.wait(60) else ""
 
-    store = SimpleNamespace(put_file=put)
+    store = SimpleNamespace(files=SimpleNamespace(put_file=put))
     with ThreadPoolExecutor(1) as threads:
         recorder = DiagnosticsRecorder(store, threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2):
@@ -285,7 +285,7 @@ def is_collected(recorder: DiagnosticsRecorder, attempt: int) -> bool:
 
 async def test_blocked_uploads_do_not_occupy_the_shared_threads() -> None:
     unblocked = threading.Event()
-    store = SimpleNamespace(put_file=lambda *_: unblocked.wait(60))
+    store = SimpleNamespace(files=SimpleNamespace(put_file=lambda *_: unblocked.wait(60)))
     with ThreadPoolExecutor(1) as threads:
         recorder = DiagnosticsRecorder(store, threads, lambda: None, dict)  # type: ignore[arg-type]
         for attempt in (1, 2, 3):

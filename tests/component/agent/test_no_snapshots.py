@@ -35,7 +35,7 @@ async def test_job_checkpoints_to_the_store_and_resumes_exactly(
     job = Job(agent_server, new_agent, tmp_path, s3, slots=(0,), agents=(new_agent(0, **settings),))
 
     expected = await train_to_the_end(job, run, CheckpointId(4, 1), None)
-    assert sorted(run.list_checkpoints()) == [CheckpointId(2, 1), CheckpointId(4, 1)]
+    assert sorted(run.catalog.list_checkpoints()) == [CheckpointId(2, 1), CheckpointId(4, 1)]
     assert "The job takes no snapshots" in job.agents[0].log
 
     # A new pod has room for the download until training starts. After a restart, its agent no longer tries.
@@ -57,4 +57,4 @@ async def test_request_stores_one_checkpoint(
     settings |= {"store": s3.config(), "environment": s3.environment(), "checkpoint_every_steps": 100}
     job = Job(agent_server, new_agent, tmp_path, s3, slots=(0,), agents=(new_agent(0, **settings),))
     await train_to_the_end(job, run, CheckpointId(3, 1), None, save_request="now")
-    assert sorted(run.list_checkpoints()) == [CheckpointId(1, 1), CheckpointId(3, 1)]
+    assert sorted(run.catalog.list_checkpoints()) == [CheckpointId(1, 1), CheckpointId(3, 1)]

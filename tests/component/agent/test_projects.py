@@ -232,13 +232,13 @@ def test_pod_that_loses_the_race_installs_the_recorded_versions(
     image: Image, run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     publish_wheel(image.index_dir, "helper", "2.0")
-    record = run.record_requirements
+    record = run.code.record_requirements
 
     def record_after_another_pod(digest: str, image_hash: str, text: str) -> str:
         record(digest, image_hash, text.replace("helper==2.0", "helper==1.0"))
         return record(digest, image_hash, text)
 
-    monkeypatch.setattr(run, "record_requirements", record_after_another_pod)
+    monkeypatch.setattr(run.code, "record_requirements", record_after_another_pod)
     assert install(image, run, "helper") == {"helper-1.0"}
 
 

@@ -103,7 +103,7 @@ def test_best_checkpoint_is_retained(
         named = CheckpointId(best_step, 1) if best_step else None
         for rank in range(WORLD):
             put_data(run, checkpoint, rank, build_shard_header(checkpoint, named))
-        assert run.commit(checkpoint, (FIRST,), WORLD) == []
+        assert run.writer.commit(checkpoint, (FIRST,), WORLD) == []
     deleted = apply_retention(run, 1, (FIRST,))
     assert [checkpoint.step for checkpoint in deleted] == superfluous
     assert select_checkpoint(run, BEST).checkpoint == CheckpointId(20, 1)

@@ -74,7 +74,7 @@ def test_highest_attempt_includes_uncommitted_uploads(s3: S3Server, run: Checkpo
 @pytest.mark.parametrize("name", ["claims/g1.a1.mine.json", "attempts/1.json"])
 def test_corrupt_run_record_blocks_the_run(s3: S3Server, run: CheckpointRepository, name: str) -> None:
     save(run, 10, FIRST)
-    run.claim(owner(1), "")
+    run.claims.claim(owner(1), "")
     file(s3, name).write_text("{")
     state = scan_run(s3, new_run(s3))
     assert state.store is StoreState.REFUSED
@@ -119,7 +119,7 @@ def test_checkpoints_on_the_lineage_are_listed_first(s3: S3Server, run: Checkpoi
 
 
 def test_foreign_owner_is_reported_until_takeover(s3: S3Server, run: CheckpointRepository) -> None:
-    run.claim(owner(5, "stranger"), "")
+    run.claims.claim(owner(5, "stranger"), "")
     scanner = RunScanner(config(s3), "boot", run)
     scanner.directive = Directive(attempt=6, run=False, slot=0, claim=True)
     scanner.scan(6)

@@ -58,7 +58,7 @@ def test_transfers_succeed_on_a_throttling_store(
     busy.upload(key, MemoryReader(memoryview(content(checkpoint, 0, size_bytes)), lambda: True))
     parts = [(key, range(start, start + PART_BYTES)) for start in range(0, size_bytes, PART_BYTES)]
     assert b"".join(busy.read_ranges(parts, lambda: True)) == content(checkpoint, 0, size_bytes)
-    run.put_file("diagnostics/a1/slot-00000.json", b"{}")
+    run.files.put_file("diagnostics/a1/slot-00000.json", b"{}")
     assert (s3.bucket_path / PREFIX / "diagnostics/a1/slot-00000.json").read_bytes() == b"{}"
     assert {*tried.values()} - {0} == {PART_ATTEMPTS}
 
@@ -83,7 +83,7 @@ def test_completing_a_multipart_upload_has_a_longer_timeout(
 @pytest.mark.parametrize("prefix", ["runs//tiny", "runs/./tiny"])
 def test_probe_rejects_a_prefix_that_cannot_be_listed(s3: S3Server, credentials: None, prefix: str) -> None:
     with pytest.raises(StoreRejectedError, match=r"does not list objects written under .* has no empty"):
-        CheckpointRepository(S3Store(s3.config()), prefix, compatibility_key="", job_uid="job").probe("nonce")
+        CheckpointRepository(S3Store(s3.config()), prefix, compatibility_key="", job_uid="job").access.probe("nonce")
 
 
 class LostResponseStore(S3Store):
@@ -310,7 +310,7 @@ def test_commit_retries_throttled_record_reads(
     run = CheckpointRepository(S3Store(s3.config()), PREFIX, compatibility_key="", job_uid="job")
     for rank in range(ranks):
         record = ShardRecord(rank=rank, world_size=ranks, checkpoint=checkpoint, size_bytes=1, crc32s=())
-        run.put_shard(record, MemoryReader(memoryview(b"1"), lambda: True))
+        run.writer.put_shard(record, MemoryReader(memoryview(b"1"), lambda: True))
     original = URLLib3Session.send
 
     def busy(self: URLLib3Session, request: Any) -> Any:
@@ -318,7 +318,7 @@ def test_commit_retries_throttled_record_reads(
         return response(request.url, 503) if requests[request.url] == 1 else original(self, request)
 
     monkeypatch.setattr(URLLib3Session, "send", busy)
-    assert run.commit(checkpoint, (attempt_link(1),), ranks) == []
+    assert run.writer.commit(checkpoint, (attempt_link(1),), ranks) == []
     assert sum(requests.values()) == 2 * 4
 
 

@@ -20,7 +20,7 @@ def test_shards_round_trip(run: CheckpointRepository, size_bytes: int) -> None:
     checkpoint = CheckpointId(10, 1)
     for rank in range(WORLD):
         put(run, checkpoint, rank, size_bytes)
-    run.commit(checkpoint, (FIRST,), WORLD)
+    run.writer.commit(checkpoint, (FIRST,), WORLD)
     for rank in range(WORLD):
         assert read(run, checkpoint, rank) == content(checkpoint, rank, size_bytes)
 
@@ -71,7 +71,7 @@ def large(run: CheckpointRepository) -> CheckpointId:
     checkpoint = CheckpointId(10, 1)
     for rank in range(WORLD):
         put_data(run, checkpoint, rank, shard(checkpoint, rank, WORLD, LARGE))
-    assert run.commit(checkpoint, (FIRST,), WORLD) == []
+    assert run.writer.commit(checkpoint, (FIRST,), WORLD) == []
     return checkpoint
 
 
@@ -99,7 +99,7 @@ def test_resharding_reads_only_the_needed_ranges(
 
 @pytest.mark.parametrize("world_size", [1, WORLD, 3])
 def test_shard_can_be_read_from_any_offset(s3: S3Server, large: CheckpointId, world_size: int) -> None:
-    stream = new_run(s3).read_shard(large, world_size - 1, world_size)
+    stream = new_run(s3).reader.read_shard(large, world_size - 1, world_size)
     whole = b"".join(stream.read(0))
     for start in (5, len(whole) * 2 // 3, len(whole)):
         assert b"".join(stream.read(start)) == whole[start:]
@@ -120,4 +120,4 @@ def test_resharding_rejects_an_invalid_shard(s3: S3Server, run: CheckpointReposi
 def test_incompatible_checkpoint_is_rejected(s3: S3Server, run: CheckpointRepository) -> None:
     checkpoint = save(run, 10, FIRST)
     with pytest.raises(DamagedCheckpointError, match="is incompatible with this job"):
-        new_run(s3, compatibility_key="other").read_shard(checkpoint, 0, WORLD)
+        new_run(s3, compatibility_key="other").reader.read_shard(checkpoint, 0, WORLD)

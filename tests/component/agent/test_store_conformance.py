@@ -87,7 +87,7 @@ class Run:
 
     def claim(self, uid: str, attempt: int, take_over: str = "") -> CheckpointRepository:
         repository = self.open(uid)
-        assert repository.claim(owner(attempt, uid), take_over) is None
+        assert repository.claims.claim(owner(attempt, uid), take_over) is None
         return repository
 
     def kill_after(self, writes: int) -> "Run":
@@ -139,7 +139,7 @@ def backend(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     with ExitStack() as stack:
         config = start_backend(request.param, tmp_path_factory.mktemp(request.param), stack)
         root = Run(request.param, open_store(config), config.prefix)
-        call_with_retries(lambda: root.open("").probe("start"))
+        call_with_retries(lambda: root.open("").access.probe("start"))
         yield root
 
 
@@ -194,7 +194,7 @@ def test_commit_interrupted_at_each_write_keeps_the_previous_checkpoint(run: Run
     newest = save(run.claim("job-1", 1), 10, FIRST)
     for writes in itertools.count():
         attempt = writes + 2
-        previous = run.open("reader").read_owner()
+        previous = run.open("reader").claims.read_owner("reader")
         link = attempt_link(attempt, 1, newest)
         assert previous is not None
         try:
@@ -221,9 +221,9 @@ def test_stale_attempt_cannot_rewind_the_owner_or_delete(run: Run) -> None:
     newest = save(run.claim("job", 3), 20, attempt_link(3, 1, base))
     for step in (20, 30, 40):
         save(stale, step, FIRST)
-    assert stale.claim(owner(2, "job"), "") == owner(3, "job")
+    assert stale.claims.claim(owner(2, "job"), "") == owner(3, "job")
     run.store.put(f"{run.prefix}/claims/g1.a2.job.json", msgspec.json.encode(owner(2, "job")))  # a delayed request
-    assert stale.read_owner() == owner(3, "job")
+    assert stale.claims.read_owner("job") == owner(3, "job")
     assert run.apply_retention("job", FIRST) == []
     assert run.list_restorable() == [newest, base]
 
@@ -233,20 +233,20 @@ def test_replaced_job_cannot_touch_its_successor_with_the_same_attempt_number(ru
     old = run.claim("old", 1)
     base = save(old, 10, FIRST)
     second = attempt_link(2, 1, base)
-    assert run.open("new").claim(owner(2, "new"), "") == owner(1, "old")
+    assert run.open("new").claims.claim(owner(2, "new"), "") == owner(1, "old")
     new = run.claim("new", 2, take_over="old")
     newest = save(new, 20, second, (FIRST,))
     before = run.list_keys()
     put(new, base, 0)  # The successor is drained and uploads the snapshot that it has restored.
-    assert new.commit(base, (FIRST, second), WORLD) == [] and run.list_keys() == before
+    assert new.writer.commit(base, (FIRST, second), WORLD) == [] and run.list_keys() == before
 
     for checkpoint in (newest, CheckpointId(30, 2)):
         for rank in range(WORLD):
             put_data(old, checkpoint, rank, b"stale")
-        old.commit(checkpoint, (FIRST, second), WORLD)
+        old.writer.commit(checkpoint, (FIRST, second), WORLD)
     stale_keys = run.list_keys() - before
     assert "manifests/20.a2.old.json" in stale_keys
-    assert old.claim(owner(9, "old"), "") == owner(2, "new")
+    assert old.claims.claim(owner(9, "old"), "") == owner(2, "new")
     assert run.list_restorable() == [newest, base]
 
     third = attempt_link(3, 1, base)
@@ -261,12 +261,12 @@ def test_at_most_one_concurrent_claim_succeeds(run: Run) -> None:
 
     def claim(claimant: Owner) -> bool:
         barrier.wait()
-        return call_with_retries(lambda: run.open(claimant.uid).claim(claimant, "")) is None
+        return call_with_retries(lambda: run.open(claimant.uid).claims.claim(claimant, "")) is None
 
     with ThreadPoolExecutor(len(claimants)) as pool:
         winners = list(itertools.compress(claimants, pool.map(claim, claimants)))
     if winners or run.store.has_create_if_absent:
-        assert winners == [run.open("reader").read_owner()]
+        assert winners == [run.open("reader").claims.read_owner("reader")]
 
 
 @WITHOUT_DIALECTS
@@ -289,7 +289,7 @@ def test_retention_stops_while_the_owner_is_ambiguous(run: Run) -> None:
     run.store.put(rival_key, msgspec.json.encode(owner(1, "another")))
     with pytest.raises(AmbiguousOwnerError, match="another and job"):
         run.apply_retention("job", FIRST)
-    assert oldest in repository.list_checkpoints()
+    assert oldest in repository.catalog.list_checkpoints()
     run.store.delete(rival_key)
     assert run.apply_retention("job", FIRST) == [oldest]
 
@@ -301,7 +301,7 @@ def test_multipart_upload_is_read_back_and_an_interrupted_one_is_aborted(run: Ru
     data = os.urandom(PART_BYTES + 17)
     put_data(repository, checkpoint, 0, data)
     put(repository, checkpoint, 1)
-    assert repository.commit(checkpoint, (FIRST,), WORLD) == []
+    assert repository.writer.commit(checkpoint, (FIRST,), WORLD) == []
     if isinstance(run.store, S3Store):
         run.store._call("create_multipart_upload", Key=f"{run.prefix}/steps/20.a1.job/rank-00000")
     run.claim("job", 2)

@@ -310,8 +310,8 @@ def test_every_location_gives_the_same_files_and_notices_damage(job: Job, place:
     if place == "the store":
         run = CheckpointRepository(open_store(store), store.prefix, compatibility_key="", job_uid="job")
         upload_part(run, view_part(describe_part(directory, SAVE)))
-        run.commit(SAVE, [Attempt(attempt=1)], 1)
-        location = Location(run.open_reader(run.get_manifest(SAVE)), 0)
+        run.writer.commit(SAVE, [Attempt(attempt=1)], 1)
+        location = Location(run.reader.open_reader(run.catalog.get_manifest(SAVE)), 0)
         directory = tmp_path / "run/chunks"
     with closing(reader):
         assert {name: b"".join(map(bytes, location.read_file(name))) for name in location.part.files} == expected

@@ -166,10 +166,10 @@ def test_interrupted_upload_sends_only_missing_changed_and_lost_parts(
 
     def upload(step: int) -> None:
         record = ShardRecord(rank=0, world_size=1, checkpoint=CheckpointId(step, 1), size_bytes=len(data), crc32s=())
-        run.put_shard(record, MemoryReader(memoryview(data)))
-        assert not run.commit(record.checkpoint, (FIRST,), 1)
+        run.writer.put_shard(record, MemoryReader(memoryview(data)))
+        assert not run.writer.commit(record.checkpoint, (FIRST,), 1)
         parts = outage.parts
-        assert b"".join(run.read_shard(record.checkpoint, 0, 1).read(0)) == data
+        assert b"".join(run.reader.read_shard(record.checkpoint, 0, 1).read(0)) == data
         assert not store.list_incomplete_uploads(PREFIX)
         outage.parts = parts
 
@@ -215,8 +215,8 @@ def test_interrupted_download_of_a_shard_continues_in_its_buffer(
     run = CheckpointRepository(store, PREFIX, compatibility_key="", job_uid="job")
     data = os.urandom(2 * BLOCK_BYTES + 17)
     record = ShardRecord(rank=0, world_size=1, checkpoint=CHECKPOINT, size_bytes=len(data), crc32s=())
-    run.put_shard(record, MemoryReader(memoryview(data)))
-    run.commit(CHECKPOINT, (FIRST,), 1)
+    run.writer.put_shard(record, MemoryReader(memoryview(data)))
+    run.writer.commit(CHECKPOINT, (FIRST,), 1)
     outage = Outage(store, monkeypatch)
 
     def fetch() -> BufferTier:
@@ -239,14 +239,14 @@ async def test_shards_move_concurrently_even_if_one_rank_is_late(
 ) -> None:
     run = open_run(tmp_path)
     together = threading.Barrier(WORLD, timeout=GUARD_SECONDS)
-    for name in ("put_shard", "read_shard"):
-        method = getattr(run, name)
+    for part, name in ((run.writer, "put_shard"), (run.reader, "read_shard")):
+        method = getattr(part, name)
 
         def meet(*arguments: Any, original: Any = method) -> Any:
             together.wait()
             return original(*arguments)
 
-        monkeypatch.setattr(run, name, meet)
+        monkeypatch.setattr(part, name, meet)
     tiers, fetched = (
         {rank: BufferTier(tmp_path / f"{name}{rank}", rank, WORLD) for rank in range(WORLD)} for name in "ab"
     )
@@ -271,7 +271,7 @@ async def test_full_volume_is_reported_and_loses_no_checkpoint(tmp_path: Path) -
         (volume / "other").write_bytes(bytes(600_000))
         worker = start_uploader(run, make_filled_tier(tmp_path, bytes(600_000)))
         await eventually("the error", lambda: "volume shared is full" in worker.get_state().message)
-        assert run.list_checkpoints() == [first] and read(run, first, 0) == content(first, 0)
+        assert run.catalog.list_checkpoints() == [first] and read(run, first, 0) == content(first, 0)
         (volume / "other").unlink()
         await eventually("the commit", lambda: worker.get_state().committed == CHECKPOINT)
 

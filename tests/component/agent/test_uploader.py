@@ -77,7 +77,7 @@ async def test_peer_uploads_and_commits_the_replica_of_slot_0(run: CheckpointRep
     worker.add_replicas(CHECKPOINT)
     worker.request_upload(CHECKPOINT)
     await eventually("the commit", lambda: worker.get_state().committed == CHECKPOINT)
-    assert run.list_checkpoints() == [CHECKPOINT]
+    assert run.catalog.list_checkpoints() == [CHECKPOINT]
 
 
 @pytest.mark.suite("slow")
@@ -111,14 +111,14 @@ def test_part_retries_back_off_and_are_limited() -> None:
 
 def record_commits(run: CheckpointRepository, monkeypatch: pytest.MonkeyPatch) -> list[CheckpointId]:
     """Return a list that records every try to commit a checkpoint."""
-    commit = run.commit
+    commit = run.writer.commit
     commits = list[CheckpointId]()
 
     def recording_commit(checkpoint: CheckpointId, lineage: tuple[Attempt, ...], world_size: int) -> list[int]:
         commits.append(checkpoint)
         return commit(checkpoint, lineage, world_size)
 
-    monkeypatch.setattr(run, "commit", recording_commit)
+    monkeypatch.setattr(run.writer, "commit", recording_commit)
     return commits
 
 
@@ -157,10 +157,10 @@ async def test_upload_fails_only_while_it_stands_still_on_a_blocked_volume(
 ) -> None:
     """Otherwise an evicted job would keep its quota for an hour, or give up a large upload because of another
     volume."""
-    put_shard = run.put_shard
+    put_shard = run.writer.put_shard
     has_recovered = threading.Event()
     now = [0.0]
-    monkeypatch.setattr(run, "put_shard", lambda *arguments: has_recovered.wait(60) and put_shard(*arguments))
+    monkeypatch.setattr(run.writer, "put_shard", lambda *arguments: has_recovered.wait(60) and put_shard(*arguments))
     tier = make_filled_tier(tmp_path)
     worker = start_uploader(run, tier, lambda: now[0])
     await eventually("the pending upload", lambda: worker.get_state().pending)
@@ -168,7 +168,7 @@ async def test_upload_fails_only_while_it_stands_still_on_a_blocked_volume(
     assert worker.get_state().failing_seconds == 0.0
     blocked = worker.get_state("/output")
     assert (blocked.failing_seconds, blocked.progressing) == (now[0], False) and "/output" in blocked.message
-    run.put_file("logs/part", bytes(2 * PART_BYTES))
+    run.files.put_file("logs/part", bytes(2 * PART_BYTES))
     assert worker.get_state("/output").failing_seconds == 0.0, "the store has accepted more parts"
     has_recovered.set()
     await eventually("the upload of slot 0", uploaded(tier))
@@ -190,14 +190,14 @@ async def test_slow_uploads_extend_the_shard_timeout(
 ) -> None:
     """Otherwise one pod with a slow connection could prevent every commit."""
     monkeypatch.setattr(uploader, "SHARD_TIMEOUT_SECONDS", 0.0)
-    put = run.put_shard
+    put = run.writer.put_shard
     now = [0.0]
 
     def slow_put(record: ShardRecord, body: MemoryReader) -> None:
         put(record, body)
         now[0] += 1.0
 
-    monkeypatch.setattr(run, "put_shard", slow_put)
+    monkeypatch.setattr(run.writer, "put_shard", slow_put)
     commits = record_commits(run, monkeypatch)
     tier = make_filled_tier(tmp_path)
     worker = start_uploader(run, tier, lambda: now[0])
@@ -219,7 +219,7 @@ async def test_restarted_agent_commits_previously_uploaded_shards(run: Checkpoin
     upload_other_shard(run)
     await eventually("the manifest", restarted.is_done)
     assert restarted.get_state().committed == CHECKPOINT
-    assert run.list_checkpoints() == [CHECKPOINT]
+    assert run.catalog.list_checkpoints() == [CHECKPOINT]
 
 
 async def test_all_complete_checkpoints_are_committed(run: CheckpointRepository, tmp_path: Path) -> None:
@@ -230,7 +230,7 @@ async def test_all_complete_checkpoints_are_committed(run: CheckpointRepository,
     for checkpoint in (CHECKPOINT, newer):
         upload_other_shard(run, checkpoint)
     await eventually("both manifests", start_uploader(run, tier).is_done)
-    assert set(run.list_checkpoints()) == {CHECKPOINT, newer}
+    assert set(run.catalog.list_checkpoints()) == {CHECKPOINT, newer}
 
 
 @pytest.mark.suite("slow")
@@ -283,7 +283,7 @@ async def test_only_a_confirmed_attempt_that_owns_the_run_deletes(
         upload_other_shard(run, CheckpointId(step, 1))
         worker.wake()
         await eventually("the next commit", worker.is_done)
-    assert (CHECKPOINT in run.list_checkpoints()) == stays
+    assert (CHECKPOINT in run.catalog.list_checkpoints()) == stays
 
 
 @pytest.mark.suite("slow")
@@ -303,7 +303,7 @@ async def test_a_full_store_is_freed_as_far_as_retention_allows(
     worker = start_uploader(run, make_filled_tier(tmp_path))
     worker.confirm_attempt(1, RetentionPolicy(last=2), time.monotonic())
     await eventually("the report", lambda: "has been deleted. Checkpoints left: 2" in worker.get_state().message)
-    assert run.take_inventory(1, (), datetime.now(UTC)).uploaded == {*retained, CHECKPOINT}
+    assert run.retention.take_inventory(1, (), datetime.now(UTC)).uploaded == {*retained, CHECKPOINT}
     assert worker.get_state().stored == StoredCheckpoints(count=2, size_bytes=4000)
 
 
@@ -317,7 +317,7 @@ async def test_a_lower_limit_applies_without_another_commit(run: CheckpointRepos
     worker.confirm_attempt(1, RetentionPolicy(last=2), now[0])
     now[0] += 60
     worker.wake()
-    await eventually("the deletion", lambda: set(run.list_checkpoints()) == {newer, CHECKPOINT})
+    await eventually("the deletion", lambda: set(run.catalog.list_checkpoints()) == {newer, CHECKPOINT})
 
 
 @pytest.mark.suite("slow")
@@ -346,7 +346,9 @@ async def test_uploads_have_priority_over_deletions(
     )
     worker.set_context(context)
     upload_other_shard(run)
-    await eventually("the expired checkpoints are deleted", lambda: run.list_checkpoints() == [CHECKPOINT, newer])
+    await eventually(
+        "the expired checkpoints are deleted", lambda: run.catalog.list_checkpoints() == [CHECKPOINT, newer]
+    )
     assert [line.split()[0] for line in caplog.messages[:3]] == ["checkpoint", "deleted", "checkpoint"], caplog.messages
 
 
@@ -400,7 +402,9 @@ async def test_rollback_is_recorded_before_the_first_commit(run: CheckpointRepos
     upload_other_shard(run)
     await eventually("the manifest", worker.is_done)
     worker.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), ROLLBACK_ATTEMPT), shard_count=WORLD))
-    await eventually("the rollback is recorded", lambda: run.list_attempts() == [attempt_link(1), ROLLBACK_ATTEMPT])
+    await eventually(
+        "the rollback is recorded", lambda: run.attempts.list_attempts() == [attempt_link(1), ROLLBACK_ATTEMPT]
+    )
 
 
 async def test_rollback_is_not_recorded_without_checkpoints(
@@ -419,7 +423,7 @@ async def test_rollback_is_not_recorded_without_checkpoints(
     worker.set_context(UploadContext(attempt=2, slot=0, lineage=(attempt_link(1), ROLLBACK_ATTEMPT), shard_count=WORLD))
     seen = len(passes)
     await eventually("a full iteration of the uploader", lambda: len(passes) > seen + 1)
-    assert run.list_attempts() == []
+    assert run.attempts.list_attempts() == []
 
 
 async def test_off_lineage_snapshot_is_discarded_after_a_failed_upload(
@@ -434,7 +438,7 @@ async def test_off_lineage_snapshot_is_discarded_after_a_failed_upload(
         unblocked.wait()
         raise StoreUnreachableError("no answer")
 
-    monkeypatch.setattr(run, "put_shard", fails)
+    monkeypatch.setattr(run.writer, "put_shard", fails)
     tier = make_filled_tier(tmp_path)
     worker = start_uploader(run, tier)
     await eventually("the upload starts", started.is_set)
@@ -460,7 +464,8 @@ async def test_resize_during_an_upload_or_commit_never_mixes_two_sizes(
         on_commit=lambda: None,
         deletion_seconds=0.0,
     )
-    original = getattr(run, interrupted)
+    part = run.writer if interrupted == "put_shard" else run.attempts
+    original = getattr(part, interrupted)
 
     def resize_afterward(*arguments: object) -> None:
         original(*arguments)
@@ -469,9 +474,9 @@ async def test_resize_during_an_upload_or_commit_never_mixes_two_sizes(
         shutil.rmtree(tmp_path / "rank-0")
         worker.set_context(UploadContext(attempt=2, shard_count=1, lineage=lineage))
 
-    monkeypatch.setattr(run, interrupted, resize_afterward)
+    monkeypatch.setattr(part, interrupted, resize_afterward)
     worker.set_context(UploadContext(attempt=1, shard_count=WORLD, lineage=(attempt_link(1),)))
     while worker.work_once():
         pass
-    sizes = [run.get_manifest(checkpoint).world_size for checkpoint in run.list_checkpoints()]
+    sizes = [run.catalog.get_manifest(checkpoint).world_size for checkpoint in run.catalog.list_checkpoints()]
     assert worker.is_done() and sizes == ([] if interrupted == "put_shard" else [WORLD])

@@ -33,5 +33,5 @@ async def train_to_the_end(
     )
     assert {(rank.exit_code, rank.step) for rank in report.ranks} == {(0, last.step)}, agent.log
     await job.wait_for_report(0, "the commit", lambda report: report.upload.committed == last)
-    reader = run.open_reader(run.get_manifest(last))
+    reader = run.reader.open_reader(run.catalog.get_manifest(last))
     return [reader.read_header(rank.rank).state["digests"] for rank in report.ranks]

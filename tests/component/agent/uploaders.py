@@ -58,4 +58,4 @@ def upload_other_shard(run: CheckpointRepository, checkpoint: CheckpointId = CHE
     """Upload the shard of slot 1."""
     payload = memoryview(DATA)
     record = ShardRecord(rank=1, world_size=WORLD, checkpoint=checkpoint, size_bytes=len(DATA), crc32s=())
-    run.put_shard(record, MemoryReader(payload))
+    run.writer.put_shard(record, MemoryReader(payload))

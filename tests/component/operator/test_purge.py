@@ -52,9 +52,9 @@ class Runs:
         owner = Owner(name=name, attempt=1, **fields)
         prefix = f"runs/{run or f'{self.job.namespace}/{name}'}"
         repository = CheckpointRepository(self.store, prefix, compatibility_key="", job_uid=owner.uid)
-        repository.claim(owner, "")
+        repository.claims.claim(owner, "")
         save(repository, 10, FIRST)
-        repository.put_file(CODE, b"code")
+        repository.files.put_file(CODE, b"code")
         return repository
 
     def list_objects(self, run: str = "") -> list[str]:
@@ -117,7 +117,7 @@ def test_job_is_deleted_with_only_its_own_objects(runs: Runs, job: LiveJob, monk
     repository = runs.add("tiny", uid=uid)
     own = set(runs.list_objects())
     for name in ("datasets/a/tokens", "notes.txt"):
-        repository.put_file(name, b"shared")
+        repository.files.put_file(name, b"shared")
     runs.add("nested", f"{job.namespace}/tiny/logs")
     runs.add("tiny-2")
     others = set(runs.list_objects()) - own
@@ -127,7 +127,7 @@ def test_job_is_deleted_with_only_its_own_objects(runs: Runs, job: LiveJob, monk
     assert "add --yes to delete job tiny" in runs.delete("tiny") and job.body()
 
     def write_last_file(*_: object) -> None:
-        repository.put_file(f"mirror/1.{uid}/0.final.json", b"written during the pod's grace period")
+        repository.files.put_file(f"mirror/1.{uid}/0.final.json", b"written during the pod's grace period")
 
     monkeypatch.setattr("ciuic_cli.commands.delete._wait_for_pods", write_last_file)
     assert "others may use: datasets, logs, notes.txt" in runs.delete("tiny", "--yes")
@@ -137,7 +137,7 @@ def test_job_is_deleted_with_only_its_own_objects(runs: Runs, job: LiveJob, monk
 
 def test_run_of_another_job_or_in_use_is_refused(runs: Runs, job: LiveJob, monkeypatch: pytest.MonkeyPatch) -> None:
     pinned = runs.add("pinned")
-    pinned.pin(pinned.get_manifest(CheckpointId(10, 1)), user="me", reason="paper", expires=None)
+    pinned.retention.pin(pinned.catalog.get_manifest(CheckpointId(10, 1)), user="me", reason="paper", expires=None)
     runs.add("abroad", cluster="there")
     runs.add("foreign", namespace="other")
     runs.store.put(f"runs/{job.namespace}/files/results/model", b"no agent has written this")
@@ -175,7 +175,7 @@ def test_interrupted_purge_leaves_no_checkpoint_and_can_be_repeated(runs: Runs) 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(S3Store, "delete", fail_at_shards)
         assert "To continue:  kubectl deepseek delete tiny --purge" in runs.delete("tiny", "--yes")
-    assert not repository.list_checkpoints()
+    assert not repository.catalog.list_checkpoints()
     runs.delete("tiny", "--yes")
     assert not runs.list_objects()
 
@@ -185,7 +185,7 @@ def test_purge_stops_when_a_job_claims_the_run(runs: Runs, monkeypatch: pytest.M
     delete = S3Store.delete
 
     def claim(store: S3Store, key: str) -> None:
-        repository.claim(Owner(uid="new", cluster="there", attempt=2), "uid-tiny")
+        repository.claims.claim(Owner(uid="new", cluster="there", attempt=2), "uid-tiny")
         delete(store, key)
 
     monkeypatch.setattr(S3Store, "delete", claim)
@@ -214,7 +214,7 @@ def test_old_runs_of_deleted_jobs_are_purged(runs: Runs, job: LiveJob) -> None:
     recent = runs.add("recent")
     for path in runs.s3.find_files("*"):
         os.utime(path, (time.time() - 31 * 86400,) * 2)
-    recent.put_file("logs/attempt-1/events", b"new")
+    recent.files.put_file("logs/attempt-1/events", b"new")
     assert "add --yes to delete 4 runs" in runs.delete("--older-than=30d")
     assert "no run of a deleted job" in runs.delete("--older-than=32d", "--yes")
     runs.delete("--older-than=30d", "--yes")

@@ -83,8 +83,8 @@ def commit_snapshot(running: Job, checkpoint: CheckpointId, directory: Path) -> 
         pinned, payload = open_verified(running.tier(rank), checkpoint)
         with pinned:
             record = ShardRecord(rank=rank, world_size=2, checkpoint=checkpoint, size_bytes=payload.nbytes, crc32s=())
-            run.put_shard(record, MemoryReader(payload))
-    run.commit(checkpoint, [Attempt(attempt=checkpoint.attempt)], 2)
+            run.writer.put_shard(record, MemoryReader(payload))
+    run.writer.commit(checkpoint, [Attempt(attempt=checkpoint.attempt)], 2)
 
 
 LIKE_V2_LITE: dict[str, object] = {

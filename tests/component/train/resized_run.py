@@ -81,6 +81,6 @@ class Run:
                     size_bytes=payload.nbytes,
                     crc32s=(),
                 )
-                run.put_shard(record, MemoryReader(payload))
-        assert run.commit(checkpoint, self.lineage, running.world_size) == []
+                run.writer.put_shard(record, MemoryReader(payload))
+        assert run.writer.commit(checkpoint, self.lineage, running.world_size) == []
         return checkpoint

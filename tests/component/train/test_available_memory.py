@@ -12,7 +12,7 @@ import pytest
 from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_store.backends.base import StoreUnreachableError
-from ciuic_store.repository import CheckpointRepository
+from ciuic_store.repository.writer import CheckpointWriter
 from ciuic_store.snapshots.memory_tier import Mark
 from tests.support.processes.ranks import job
 from tests.support.shards import open_verified
@@ -59,19 +59,19 @@ def test_job_trains_with_a_warning_if_only_the_estimate_is_too_high(
 
 def fail_first_uploads() -> None:
     """Let the first upload of each checkpoint fail on rank 1, and let no rank repeat one that has succeeded."""
-    put_shard = CheckpointRepository.put_shard
+    put_shard = CheckpointWriter.put_shard
     failed = set()
     stored = set()
 
-    def fail_once(run: CheckpointRepository, record: Any, body: Any) -> None:
+    def fail_once(writer: CheckpointWriter, record: Any, body: Any) -> None:
         if record.rank == 1 and record.checkpoint not in failed:
             failed.add(record.checkpoint)
             raise StoreUnreachableError("the store is down")
         assert record.checkpoint not in stored
-        put_shard(run, record, body)
+        put_shard(writer, record, body)
         stored.add(record.checkpoint)
 
-    pytest.MonkeyPatch().setattr(CheckpointRepository, "put_shard", fail_once)
+    pytest.MonkeyPatch().setattr(CheckpointWriter, "put_shard", fail_once)
 
 
 def test_failed_upload_without_snapshots_is_skipped_unless_it_is_the_last(

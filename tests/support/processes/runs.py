@@ -50,14 +50,14 @@ def put_data(run: CheckpointRepository, checkpoint: CheckpointId, rank: int, dat
         crc32s=(),
         best=read_best_checkpoint(payload),
     )
-    run.put_shard(record, MemoryReader(payload))
+    run.writer.put_shard(record, MemoryReader(payload))
 
 
 def save(run: CheckpointRepository, step: int, link: Attempt, lineage: tuple[Attempt, ...] = ()) -> CheckpointId:
     checkpoint = CheckpointId(step, link.attempt)
     for rank in range(WORLD):
         put(run, checkpoint, rank)
-    assert run.commit(checkpoint, (*lineage, link), WORLD) == []
+    assert run.writer.commit(checkpoint, (*lineage, link), WORLD) == []
     return checkpoint
 
 
@@ -72,11 +72,11 @@ def apply_retention(
 ) -> list[CheckpointId]:
     """Keep the last two checkpoints, and return the deleted ones."""
     now = datetime.now(UTC) + timedelta(days=days_later)
-    inventory = run.take_inventory(tip, lineage, now - timedelta(days=1))
+    inventory = run.retention.take_inventory(tip, lineage, now - timedelta(days=1))
     causes = select_deletions(inventory, RetentionPolicy(last=2, every_steps=every_steps))
-    deleted = list(run.delete_checkpoints(causes, may_delete))
-    run.delete_unused_chunks(inventory, may_delete)
-    run.abort_stale_uploads(inventory, now, may_delete)
+    deleted = list(run.retention.delete_checkpoints(causes, may_delete))
+    run.retention.delete_unused_chunks(inventory, may_delete)
+    run.leftovers.abort_stale_uploads(inventory, now, may_delete)
     return deleted
 
 
@@ -91,7 +91,7 @@ def scan_run(
 
 
 def read(run: CheckpointRepository, checkpoint: CheckpointId, rank: int, world_size: int = WORLD) -> bytes:
-    pieces = run.read_shard(checkpoint, rank, world_size).read(0)
+    pieces = run.reader.read_shard(checkpoint, rank, world_size).read(0)
     return b"".join(pieces)
 
 

@@ -67,7 +67,7 @@ class Run:
     def commit(self, step: int = 10) -> None:
         part = describe_part(self.root, CheckpointId(step, 1))
         upload_part(self.repository, view_part(part), self.writer)
-        assert not self.repository.commit(part.checkpoint, LINEAGE, 1)
+        assert not self.repository.writer.commit(part.checkpoint, LINEAGE, 1)
 
     def download(self) -> dict[str, bytes]:
         target = self.base / "restored"
@@ -117,14 +117,16 @@ def test_checkpoint_stays_intact_if_another_pod_uploads_it_again(run: Run, has_c
     run.store.has_create_if_absent = has_create_if_absent
     (run.root / "model").write_bytes(b"weights")
     run.commit()
-    manifest = run.repository.get_manifest(FIRST)
+    manifest = run.repository.catalog.get_manifest(FIRST)
     upload_part(run.repository, view_part(describe_part(run.root, FIRST)))
     assert run.download() == read_tree(run.root)
-    assert run.repository.commit(FIRST, LINEAGE, 1) == [] and run.repository.get_manifest(FIRST) == manifest
+    assert (
+        run.repository.writer.commit(FIRST, LINEAGE, 1) == [] and run.repository.catalog.get_manifest(FIRST) == manifest
+    )
 
     run.commit(20)
     apply_retention(run.repository, 1, LINEAGE)
-    assert run.repository.list_chunks() == manifest.chunks, "the chunks of the second upload are deleted"
+    assert run.repository.chunks.list_chunks() == manifest.chunks, "the chunks of the second upload are deleted"
 
 
 def test_another_save_of_a_committed_step_is_refused(run: Run) -> None:
@@ -132,7 +134,7 @@ def test_another_save_of_a_committed_step_is_refused(run: Run) -> None:
     run.commit()
     upload_part(run.repository, view_part(describe_part(run.root, FIRST, token="another")))
     with pytest.raises(WriteConflictError):
-        run.repository.commit(FIRST, LINEAGE, 1)
+        run.repository.writer.commit(FIRST, LINEAGE, 1)
     assert run.download() == read_tree(run.root)
 
 
@@ -166,8 +168,8 @@ class Log:
         return self.run.store.uploaded_bytes - before
 
     def is_restored(self) -> bool:
-        self.run.repository.put_update(1, 0, self.part)
-        location = self.run.repository.open_update(0, self.part.token, 0, lambda: True)
+        self.run.repository.updates.put_update(1, 0, self.part)
+        location = self.run.repository.updates.open_update(0, self.part.token, 0, lambda: True)
         return location is not None and b"".join(location.read_file("log")) == self.path.read_bytes()
 
     def overwrite(self, offset: int) -> None:
@@ -227,10 +229,10 @@ def test_each_extent_of_a_log_is_verified_and_a_lost_one_is_uploaded_again(run: 
     for size_bytes in (BLOCK_BYTES + 5_000, 5_000, 5_000):
         log.append(size_bytes)
     *_, middle, _ = log.part.files["log"].extents
-    run.repository.put_chunk(middle.chunk, MemoryReader(memoryview(bytes(5_000))))
+    run.repository.chunks.put_chunk(middle.chunk, MemoryReader(memoryview(bytes(5_000))))
     with pytest.raises(DamagedCheckpointError, match="checksum"):
         log.is_restored()
-    run.repository.delete_chunks([middle.chunk])
+    run.repository.chunks.delete_chunks([middle.chunk])
     assert log.append(5_000) == 20_000 and log.is_restored()
 
 
@@ -263,9 +265,9 @@ def test_newer_update_is_neither_misread_nor_skipped(run: Run, keys: tuple[str, 
     update = run.base / "run/mirror/1.job/0.json"
     add_field(update, *keys)
     with pytest.raises(StoreRejectedError, match=r"newer version .*added"):
-        run.repository.open_update(0, log.part.token, 0, lambda: True)
+        run.repository.updates.open_update(0, log.part.token, 0, lambda: True)
     update.write_text("{}")
-    assert run.repository.open_update(0, log.part.token, 0, lambda: True) is None, "a damaged one is skipped"
+    assert run.repository.updates.open_update(0, log.part.token, 0, lambda: True) is None, "a damaged one is skipped"
 
 
 def test_fork_has_the_files_whose_first_checkpoint_has_expired(run: Run) -> None:
@@ -274,7 +276,7 @@ def test_fork_has_the_files_whose_first_checkpoint_has_expired(run: Run) -> None
         (run.root / "last.pt").write_bytes(os.urandom(step))
         run.commit(step)
         apply_retention(run.repository, 1, LINEAGE)
-    assert sorted(run.repository.list_chunks().values()) == [30, 40, 2 * 2**20]
+    assert sorted(run.repository.chunks.list_chunks().values()) == [30, 40, 2 * 2**20]
     main(["fork", str(run.base / "run"), str(run.base / "fork")])
     main(["verify", str(run.base / "fork")])
     assert read_stored_files(run.base / "fork", "40.a1") == read_tree(run.root)
@@ -283,13 +285,13 @@ def test_fork_has_the_files_whose_first_checkpoint_has_expired(run: Run) -> None
 def test_lost_or_damaged_chunk_is_found_and_a_lost_one_is_uploaded_again(run: Run) -> None:
     (run.root / "model").write_bytes(b"weights")
     run.commit()
-    (chunk,) = run.repository.list_chunks()
-    run.repository.put_chunk(chunk, MemoryReader(memoryview(b"heights")))
+    (chunk,) = run.repository.chunks.list_chunks()
+    run.repository.chunks.put_chunk(chunk, MemoryReader(memoryview(b"heights")))
     with pytest.raises(DamagedCheckpointError, match="model in the store fails its checksum"):
         run.download()
-    run.repository.delete_chunks([chunk])
+    run.repository.chunks.delete_chunks([chunk])
     with pytest.raises(DamagedCheckpointError, match="missing"):
-        run.repository.check_present(run.repository.get_manifest(FIRST))
+        run.repository.reader.check_present(run.repository.catalog.get_manifest(FIRST))
     run.commit(20)
 
 
@@ -297,4 +299,4 @@ def test_parts_of_different_saves_are_not_committed(run: Run) -> None:
     for slot in (0, 1):
         upload_part(run.repository, view_part(describe_part(run.root, FIRST, slot, 2, token=f"save {slot}")))
     with pytest.raises(WriteConflictError, match="different saves"):
-        run.repository.commit(FIRST, LINEAGE, 2)
+        run.repository.writer.commit(FIRST, LINEAGE, 2)

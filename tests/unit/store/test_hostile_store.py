@@ -69,7 +69,7 @@ def commit(
         part = PathSigner(key).sign_part(part, [root])
     run = CheckpointRepository(open_volume(base), "run", compatibility_key="", job_uid="job")
     upload_part(run, LocalPart(part, 0, lambda _: (base / "volume/content", content)))
-    run.commit(CHECKPOINT, LINEAGE, 1)
+    run.writer.commit(CHECKPOINT, LINEAGE, 1)
     return run
 
 
@@ -242,7 +242,7 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
             if use == "own":
                 restore_in_new_pod(run, output)
             elif use == "export":
-                write_files(list_saved_files(run.open_reader(run.get_manifest(CHECKPOINT))), unpacked)
+                write_files(list_saved_files(run.reader.open_reader(run.catalog.get_manifest(CHECKPOINT))), unpacked)
             else:
                 unpacked.mkdir()
                 fetcher = Fetcher(*open_stored(run, CHECKPOINT, lambda: True))

@@ -31,7 +31,7 @@ def source(tmp_path: Path) -> Path:
             "/out", item, files={}, world_size=8, is_automatic=item != OWN, is_rank_local=item == PERIODIC
         )
         upload_part(run, view_part(part))
-        assert not run.commit(item, [Attempt(attempt=1)], 1)
+        assert not run.writer.commit(item, [Attempt(attempt=1)], 1)
     return tmp_path / "source"
 
 
@@ -56,7 +56,7 @@ def test_a_job_restores_the_newest_checkpoint_that_fits(source: Path, ranks: int
 def test_a_fork_copies_the_newest_checkpoint_that_fits(source: Path, option: str, expected: CheckpointId) -> None:
     main(["fork", str(source), str(source.with_name("fork")), option])
     base = set() if option == "--checkpoint=20" else {OWN}  # It has the script's directory.
-    assert set(open_run(source.with_name("fork")).list_checkpoints()) == {expected, *base}
+    assert set(open_run(source.with_name("fork")).catalog.list_checkpoints()) == {expected, *base}
 
 
 def test_a_fork_is_refused_if_no_checkpoint_fits(source: Path, tmp_path: Path) -> None:

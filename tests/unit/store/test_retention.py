@@ -19,6 +19,7 @@ from ciuic_store.backends.factory import open_store, parse_url
 from ciuic_store.claims import find_attempt_owner
 from ciuic_store.pins import PinRefusedError, PinSet
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.repository.writer import CheckpointWriter
 from ciuic_store.retention import (
     Cause,
     Inventory,
@@ -44,14 +45,14 @@ def open_run(directory: Path, uid: str = "mine") -> CheckpointRepository:
 def path(tmp_path: Path) -> Path:
     """Return a run with the steps 10, 20 and 30."""
     run = open_run(tmp_path / "run")
-    run.claim(owner(1), "")
+    run.claims.claim(owner(1), "")
     for step in (10, 20, 30):
         save(run, step, FIRST)
     return tmp_path / "run"
 
 
 def list_steps(path: Path) -> list[int]:
-    return sorted(checkpoint.step for checkpoint in open_run(path).list_checkpoints())
+    return sorted(checkpoint.step for checkpoint in open_run(path).catalog.list_checkpoints())
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -134,7 +135,7 @@ def test_a_pin_at_any_moment_of_a_deletion_is_either_refused_or_honored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The pin arrives before each request of the deletion in turn, which then continues or is killed."""
-    monkeypatch.setattr("ciuic_store.repository.MAX_CONCURRENCY", 1)
+    monkeypatch.setattr("ciuic_store.repository.requests.MAX_CONCURRENCY", 1)
     monkeypatch.setattr("os.fsync", lambda descriptor: None)
 
     def race(position: int, is_killed: bool) -> bool | None:
@@ -144,14 +145,14 @@ def test_a_pin_at_any_moment_of_a_deletion_is_either_refused_or_honored(
         requests = itertools.count()
         for step in (10, 20, 30):
             save(deleter, step, FIRST)
-        manifest = pinner.get_manifest(OLDEST)
+        manifest = pinner.catalog.get_manifest(OLDEST)
         outcomes = []
 
         def interleave(request: Callable[[str], object]) -> Callable[[str], object]:
             def send(key: str) -> object:
                 if next(requests) == position:
                     try:
-                        outcomes.append(bool(pinner.pin(manifest, user=None, reason=None, expires=None)))
+                        outcomes.append(bool(pinner.retention.pin(manifest, user=None, reason=None, expires=None)))
                     except PinRefusedError:
                         outcomes.append(False)
                     if is_killed:
@@ -161,14 +162,14 @@ def test_a_pin_at_any_moment_of_a_deletion_is_either_refused_or_honored(
             return send
 
         for name in ("list", "delete"):
-            monkeypatch.setattr(deleter._store, name, interleave(getattr(deleter._store, name)))
+            monkeypatch.setattr(deleter.store, name, interleave(getattr(deleter.store, name)))
         try:
             apply_retention(deleter, 1, (FIRST,))
         except Killed:
             apply_retention(open_run(directory), 1, (FIRST,))
         if outcomes == [True]:
             assert read(open_run(directory), OLDEST, 0) == content(OLDEST, 0)
-            assert deleter.commit(OLDEST, (FIRST,), 2) == []
+            assert deleter.writer.commit(OLDEST, (FIRST,), 2) == []
         else:
             assert list_steps(directory) == [20, 30] and not pinner.pins.read()
         return outcomes[0] if outcomes else None
@@ -182,21 +183,21 @@ def test_an_expired_pin_keeps_nothing_and_an_unreadable_one_never_expires(path: 
     run = open_run(path)
     now = datetime.now(UTC)
     save(run, 40, FIRST)
-    run.pin(run.get_manifest(OLDEST), user=None, reason=None, expires=now - timedelta(seconds=1))
+    run.retention.pin(run.catalog.get_manifest(OLDEST), user=None, reason=None, expires=now - timedelta(seconds=1))
     (path / "pins/20.a1.torn.json").write_text("{")
     assert apply_retention(run, 1, (FIRST,)) == [OLDEST]
-    run.delete_old_records(run.take_inventory(1, (), now), now, lambda: True)
+    run.leftovers.delete_old_records(run.retention.take_inventory(1, (), now), now, lambda: True)
     assert [file.name for file in (path / "pins").iterdir()] == ["20.a1.torn.json"]
 
 
 def test_fork_pins_its_source_during_the_copy(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    put_shard = CheckpointRepository.put_shard
+    put_shard = CheckpointWriter.put_shard
 
     def apply_retention_first(*arguments: Any) -> None:
         assert apply_retention(open_run(path), 1, (FIRST,)) == []
         put_shard(*arguments)
 
-    monkeypatch.setattr(CheckpointRepository, "put_shard", apply_retention_first)
+    monkeypatch.setattr(CheckpointWriter, "put_shard", apply_retention_first)
     main(["fork", str(path), str(path.with_name("fork")), "--checkpoint=10"])
     assert list_steps(path.with_name("fork")) == [10]
     assert apply_retention(open_run(path), 1, (FIRST,)) == [OLDEST]
@@ -215,30 +216,30 @@ def test_a_full_store_can_be_forked(
 
 def test_what_attempts_store_besides_checkpoints_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.fsync", lambda descriptor: None)
-    for module in ("repository", "retention"):
+    for module in ("repository.leftovers", "retention"):
         monkeypatch.setattr(f"ciuic_store.{module}.MAX_ATTEMPTS_WITH_RECORDS", 2)
     path = tmp_path / "run"
     now = datetime.now(UTC)
     earlier = open_run(path, "earlier")
     run = open_run(path)
-    earlier.claim(owner(1, "earlier"), "")
-    profile = Path(run.put_file("diagnostics/profiles/1.json", b"trace"))
+    earlier.claims.claim(owner(1, "earlier"), "")
+    profile = Path(run.files.put_file("diagnostics/profiles/1.json", b"trace"))
     newest = save(earlier, 1, FIRST)
     counts = []
     for attempt in range(2, 12):
-        assert run.claim(owner(attempt), "earlier") is None
+        assert run.claims.claim(owner(attempt), "earlier") is None
         newest = save(run, attempt, attempt_link(attempt, newest.attempt, newest))
-        run.put_file(f"diagnostics/a{attempt}/slot-00000.json", b"{}")
-        run.put_update(attempt, 0, describe_part("/output", newest, files={}))
+        run.files.put_file(f"diagnostics/a{attempt}/slot-00000.json", b"{}")
+        run.updates.put_update(attempt, 0, describe_part("/output", newest, files={}))
         apply_retention(run, attempt, ())
-        run.delete_old_records(run.take_inventory(attempt, (), now), now, lambda: True)
+        run.leftovers.delete_old_records(run.retention.take_inventory(attempt, (), now), now, lambda: True)
         counts.append(len(list(path.rglob("*"))))
     assert len(set(counts[-5:])) == 1, counts
     assert list_steps(path) == [10, 11] and profile.exists()
-    assert run.open_update(
+    assert run.updates.open_update(
         0, describe_part("/output", newest, files={}).token, 0, lambda: True
-    ) and run.read_owner() == owner(11)
-    claims = run._claims.list_claims()
+    ) and run.claims.read_owner("mine") == owner(11)
+    claims = run.claims.list_claims()
     assert [find_attempt_owner(claims, attempt) for attempt in (1, 2, 5)] == ["earlier", "mine", "mine"]
 
 
@@ -257,7 +258,7 @@ def test_first_and_latest_unverified_checkpoint_stay_pinned_until_released(path:
     assert list_pinned(run) == [10], "the user has released it"
     pins.apply(PinOrders(verified=CheckpointId(30, 1)))
     assert list_pinned(run) == [10], "training has not continued from that one"
-    run.pin(run.get_manifest(OLDEST), user="someone", reason=None, expires=None)
+    run.retention.pin(run.catalog.get_manifest(OLDEST), user="someone", reason=None, expires=None)
     pins.apply(PinOrders(verified=OLDEST))
     assert [pin.user for pin in run.pins.read().values()] == ["someone"]
 

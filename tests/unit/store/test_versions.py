@@ -15,7 +15,8 @@ from ciuic_store.__main__ import main
 from ciuic_store.backends.base import StoreFullError
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.parts import NO_CHECKPOINT, SaveKind, SaveRecord
-from ciuic_store.repository import RESULTS_LISTING, CheckpointRepository
+from ciuic_store.repository import CheckpointRepository
+from ciuic_store.repository.layout import RESULTS_LISTING
 from ciuic_store.results import Publisher, Selection
 from ciuic_store.selection import ExportError, list_current_checkpoints
 from ciuic_store.versions import open_newest_version
@@ -71,7 +72,7 @@ def test_damaged_final_update_gives_way_and_is_named(
 ) -> None:
     store_update(run, {"model": b"final"})
     if index is None:
-        run.delete_chunks(run.list_chunks())
+        run.chunks.delete_chunks(run.chunks.list_chunks())
     else:
         (tmp_path / "run/mirror/1.job/0.final.json").write_bytes(index)
     store_update(run, {"model": b"earlier"}, is_final=False)
@@ -131,13 +132,14 @@ def test_pods_of_a_fork_find_the_updates(
     main(["fork", str(tmp_path / "run"), str(tmp_path / "fork")])
     fork = open_run(tmp_path, "fork", "new")
     assert list_current_checkpoints(fork) == list_current_checkpoints(run)
-    assert bool(fork.list_attempts()) == bool(fork.list_checkpoints())  # Otherwise the job fails: CheckpointsLost.
-    assert fork.claim(owner(fork.highest_attempt() + 1, "new"), "") is None
+    # Otherwise the job fails: CheckpointsLost.
+    assert bool(fork.attempts.list_attempts()) == bool(fork.catalog.list_checkpoints())
+    assert fork.claims.claim(owner(fork.catalog.highest_attempt() + 1, "new"), "") is None
     for slot in (0, 1):
-        update = fork.open_update(slot, token, 0, lambda: True)
+        update = fork.updates.open_update(slot, token, 0, lambda: True)
         assert update is not None and b"".join(update.read_file("log")) == b"pod %d" % slot
     assert read_newest_files(fork) == read_newest_files(run)
-    assert not any(".a7." in chunk for chunk in fork.list_chunks())
+    assert not any(".a7." in chunk for chunk in fork.chunks.list_chunks())
 
 
 def test_fork_of_a_step_has_no_later_files(run: CheckpointRepository, tmp_path: Path) -> None:
@@ -147,7 +149,7 @@ def test_fork_of_a_step_has_no_later_files(run: CheckpointRepository, tmp_path: 
     store_update(run, {"later": b""}, step=10)
     main(["fork", str(tmp_path / "run"), str(tmp_path / "fork"), "--checkpoint=10"])
     fork = open_run(tmp_path, "fork")
-    assert read_newest_files(fork) == {"save": b"10"} and not fork.list_updates()
+    assert read_newest_files(fork) == {"save": b"10"} and not fork.updates.list_updates()
 
 
 def publish(base: Path, on_progress: Callable[[], None] = lambda: None) -> Selection:
@@ -226,7 +228,7 @@ def test_results_are_written_before_old_ones_are_deleted_and_never_replaced_with
 def test_later_success_replaces_only_what_was_published_even_after_interruptions(
     run: CheckpointRepository, tmp_path: Path
 ) -> None:
-    run.put_file("results/notes", b"mine")
+    run.files.put_file("results/notes", b"mine")
     store_update(run, {"notes": b"script", "model": b"1", "old": b"1"})
     assert publish(tmp_path).omitted_files == ["notes"]
     store_update(run, {"model": b"2", "old/new": b"2"}, attempt=2)
@@ -239,7 +241,7 @@ def test_later_success_replaces_only_what_was_published_even_after_interruptions
 
         with pytest.raises(StoreFullError):
             publish(tmp_path, fail_later)
-        if run.find_results():
+        if run.files.find_results():
             assert read_results(tmp_path).keys() in ({"notes", "model", "old"}, {"notes", "model", "old/new"})
         publish(tmp_path)
         assert read_results(tmp_path) == {"notes": b"mine", "model": b"2", "old/new": b"2"}
@@ -258,8 +260,8 @@ def test_many_files_take_a_bounded_number_of_requests(
 
 
 def test_hostile_names_stay_below_the_prefix(run: CheckpointRepository, tmp_path: Path) -> None:
-    victim = Path(run.put_file("victim", b"kept").replace("pvc://store", str(tmp_path)))
-    run.put_file(results.RESULTS_RECORD, b'{"names": ["../victim"]}')
+    victim = Path(run.files.put_file("victim", b"kept").replace("pvc://store", str(tmp_path)))
+    run.files.put_file(results.RESULTS_RECORD, b'{"names": ["../victim"]}')
     store_update(run, {"a//b": b"", "\x1b": b"", RESULTS_LISTING: b"", "model": b"m"})
     assert len(publish(tmp_path).omitted_files) == 3
     assert read_results(tmp_path) == {"model": b"m"} and victim.exists()
@@ -267,6 +269,6 @@ def test_hostile_names_stay_below_the_prefix(run: CheckpointRepository, tmp_path
 
 def test_job_that_has_lost_its_run_publishes_nothing(run: CheckpointRepository, tmp_path: Path) -> None:
     store_update(run, {"model": b"m"})
-    open_run(tmp_path, uid="other").claim(owner(2, "other"), "")
+    open_run(tmp_path, uid="other").claims.claim(owner(2, "other"), "")
     with pytest.raises(ExportError, match="taken over"):
         publish(tmp_path)

@@ -35,11 +35,11 @@ class StoredRun:
 
     @property
     def parts_uploaded(self) -> int:
-        return self._run.parts_uploaded
+        return self._run.store.parts_uploaded
 
     def open_shard(self, checkpoint: CheckpointId) -> ShardCursor:
         """Open this rank's shard at the current world size. This call and later reads raise DamagedCheckpointError."""
-        reader = self._wait_for(lambda: self._run.open_reader(self._run.get_manifest(checkpoint)))
+        reader = self._wait_for(lambda: self._run.reader.open_reader(self._run.catalog.get_manifest(checkpoint)))
         reader = replace(reader, store=self)
         if reader.manifest.world_size == self._env.world_size:
             return ShardCursor(reader.read_original(self._env.rank).read(0))
@@ -80,7 +80,7 @@ class StoredRun:
             crc32s=(),
             best=read_best_checkpoint(memoryview(layout.header)),
         )
-        self._run.put_shard(record, RangeReader(layout.total_bytes, read))
+        self._run.writer.put_shard(record, RangeReader(layout.total_bytes, read))
 
     def wait_for_best(self, best: CheckpointId) -> CheckpointId:
         """Return `best` once it is committed, or the store's best checkpoint if it was lost.
@@ -95,7 +95,7 @@ class StoredRun:
 
     def _wait_for_commit(self, best: CheckpointId) -> CheckpointId:
         deadline = time.monotonic() + COMMIT_TIMEOUT_SECONDS
-        while best not in self._run.list_checkpoints():
+        while best not in self._run.catalog.list_checkpoints():
             if time.monotonic() > deadline:
                 return select_checkpoint(self._run, BEST).checkpoint
             progress.heartbeat()

@@ -52,7 +52,7 @@ from ciuic_trainer.storage import LocalFolder
 def read_run_metadata(run: CheckpointRepository, manifest: Manifest) -> RunMetadata:
     """Read the run's metadata from the header of the first shard. Raises ExportError."""
     try:
-        return convert_strictly(run.open_reader(manifest).read_header(0).state.get("run"), RunMetadata)
+        return convert_strictly(run.reader.open_reader(manifest).read_header(0).state.get("run"), RunMetadata)
     except (DamagedCheckpointError, ObjectNotFoundError, msgspec.ValidationError) as error:
         raise _explain_unusable(manifest, error) from error
 
@@ -64,7 +64,7 @@ def _explain_unusable(manifest: Manifest, error: Exception) -> ExportError:
 def download_parameters(run: CheckpointRepository, manifest: Manifest, file: Path) -> ParsedShard:
     """Download all parameters and buffers into `file`, and map it as a shard of world size 1. Raises ExportError."""
     try:
-        size_bytes, read = run.open_reader(manifest).read_resharded(rank=0, world_size=1, kinds=["parameters"])
+        size_bytes, read = run.reader.open_reader(manifest).read_resharded(rank=0, world_size=1, kinds=["parameters"])
         chunks = read(0)
         with file.open("wb") as out, tqdm(desc="download", total=size_bytes, unit="B", unit_scale=True) as progress:
             for chunk in chunks:

@@ -60,7 +60,9 @@ class Pod:
             self.source = create_source(config, self.run, storage)
 
     def upload(self, *, is_needed: bool = True) -> None:
-        self.source.upload(UPLOAD, lambda shard: self.run.put_shard(*shard) if shard else None, lambda: is_needed)
+        self.source.upload(
+            UPLOAD, lambda shard: self.run.writer.put_shard(*shard) if shard else None, lambda: is_needed
+        )
 
     def copy(self) -> None:
         PartReader(SAVE, {0: self.tier}, "", lambda: True).copy(0, self.replica)
@@ -85,7 +87,7 @@ def test_part_stays_pending_until_the_store_has_it(pod: Pod) -> None:
     assert pod.source.list_pending() == [UPLOAD]
     pod.upload()
     assert not pod.source.list_pending() and pod.source.follow(CONTEXT) == {SAVE}
-    assert pod.run.commit(SAVE, CONTEXT.lineage, 1) == []
+    assert pod.run.writer.commit(SAVE, CONTEXT.lineage, 1) == []
     assert len(pod.find_copies()) == 2
 
 
@@ -93,10 +95,10 @@ def test_part_stays_pending_until_the_store_has_it(pod: Pod) -> None:
 def test_save_that_another_pod_has_committed_is_not_uploaded_again(pod: Pod) -> None:
     write_file(pod.directory / "other/model", DATA.decode())
     upload_part(pod.run, view_part(describe_part(pod.directory / "other", SAVE, is_automatic=True)))
-    assert pod.run.commit(SAVE, CONTEXT.lineage, 1) == []
-    chunks = pod.run.list_chunks()
+    assert pod.run.writer.commit(SAVE, CONTEXT.lineage, 1) == []
+    chunks = pod.run.chunks.list_chunks()
     pod.upload()
-    assert not pod.source.list_pending() and pod.run.list_chunks() == chunks
+    assert not pod.source.list_pending() and pod.run.chunks.list_chunks() == chunks
 
 
 def test_canceled_upload_is_not_repeated(pod: Pod) -> None:
@@ -113,7 +115,7 @@ def test_part_that_has_left_the_lineage_is_not_uploaded(pod: Pod) -> None:
 def test_vanished_part_is_skipped(pod: Pod) -> None:
     pod.tier.discard(SAVE)
     pod.upload()
-    assert pod.run.commit(SAVE, CONTEXT.lineage, 1) == [0]
+    assert pod.run.writer.commit(SAVE, CONTEXT.lineage, 1) == [0]
 
 
 def test_copy_has_the_data_and_the_request_for_an_upload(pod: Pod) -> None:
@@ -130,4 +132,4 @@ def test_damaged_part_is_neither_copied_nor_stored(pod: Pod) -> None:
     with pytest.raises(SourceDamagedError):
         pod.upload()
     assert not pod.replica.list_snapshots() and not pod.source.list_pending()
-    assert pod.run.commit(SAVE, CONTEXT.lineage, 1) == [0]
+    assert pod.run.writer.commit(SAVE, CONTEXT.lineage, 1) == [0]

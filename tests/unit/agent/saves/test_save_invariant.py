@@ -202,7 +202,7 @@ def test_success_stores_every_file(program: Program) -> None:
         job.script.write("final", "weights")
         job.stop(Ending.SUCCEEDED)
 
-        checkpoints = [job.read_stored(checkpoint) for checkpoint in sorted(job.run.list_checkpoints())]
+        checkpoints = [job.read_stored(checkpoint) for checkpoint in sorted(job.run.catalog.list_checkpoints())]
         for files in checkpoints:
             check_saves(files)
         for step in SAVE_STEPS:
@@ -267,7 +267,7 @@ def test_lost_pod_leaves_all_pods_the_same_save(program: Program, position: floa
         checkpoint = job.start()
 
         trees = [pod.read_files() for pod in job.pods]
-        for stored in job.run.list_checkpoints():
+        for stored in job.run.catalog.list_checkpoints():
             check_saves(job.read_stored(stored))
         if keeps_disk or slot != 0:
             assert run.results.items() <= trees[0].items()

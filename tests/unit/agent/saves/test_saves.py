@@ -32,7 +32,7 @@ from ciuic_store.backends.transfers import RangeReader
 from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
 from ciuic_store.parts import FileEntry, FileVersion
-from ciuic_store.repository import CheckpointRepository
+from ciuic_store.repository.chunks import ChunkStore
 from ciuic_store.retention import select_deletions
 from tests.support.checkpoint_files import read_tree, write_file
 from tests.support.saving_job import Pod, SavingJob, list_findings, save_state
@@ -96,13 +96,13 @@ def test_new_pod_gets_older_saves_logs_and_deletions_but_only_changes_are_upload
 def test_log_is_uploaded_once_across_saves_updates_and_pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     job = SavingJob(tmp_path)
     uploaded: list[int] = []
-    put_chunk = CheckpointRepository.put_chunk
+    put_chunk = ChunkStore.put_chunk
 
-    def count(run: CheckpointRepository, chunk: str, body: RangeReader) -> None:
+    def count(chunks: ChunkStore, chunk: str, body: RangeReader) -> None:
         uploaded.append(body.size_bytes)
-        put_chunk(run, chunk, body)
+        put_chunk(chunks, chunk, body)
 
-    monkeypatch.setattr(CheckpointRepository, "put_chunk", count)
+    monkeypatch.setattr(ChunkStore, "put_chunk", count)
     job.script.write("log", "x" * 2**20, "a")
     for step in (10, 20):
         job.script.write("log", "a" * 5000, "a")
@@ -822,7 +822,7 @@ def save_with_framework(job: SavingJob, step: int, size_bytes: int = 2) -> None:
 
 
 def expire(job: SavingJob) -> list[int]:
-    inventory = job.run.take_inventory(len(job.lineage), job.lineage, datetime.now(UTC))
+    inventory = job.run.retention.take_inventory(len(job.lineage), job.lineage, datetime.now(UTC))
     return sorted(checkpoint.step for checkpoint in select_deletions(inventory, job.keep))
 
 
@@ -1002,7 +1002,7 @@ def test_pod_gets_back_only_its_own_workspace_and_that_of_pod_0(tmp_path: Path, 
         for other in set(job.pods) - {pod}:  # The workspaces have one path, and here also one disk.
             other.watcher.tracker.ignore(pod.watcher.tracker.scan.listing)
     save_state(job, 10)
-    (checkpoint,) = job.run.list_checkpoints()
+    (checkpoint,) = job.run.catalog.list_checkpoints()
     fetcher = Fetcher(*open_stored(job.run, checkpoint, lambda: True))
     members = range(3) if is_shared else ()
     plan = build_plan(job.pods[2].config, fetcher, fetcher.read_parts(), 2, members=members)

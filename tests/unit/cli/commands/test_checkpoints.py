@@ -59,7 +59,7 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CheckpointRep
     store = DirectoryStore(StoreConfig(bucket="shared", prefix="runs/x/tiny", directory=str(tmp_path)))
     monkeypatch.setattr("deepseekjob.cluster.store._open_directly", lambda *_: store)
     repository = CheckpointRepository(store, "runs/x/tiny", compatibility_key="", job_uid="mine")
-    repository.claim(owner(1), "")
+    repository.claims.claim(owner(1), "")
     for step in (10, 20, 30):
         save(repository, step, FIRST)
     return repository
@@ -93,7 +93,7 @@ def list_created_pods(api: FakeApi) -> list[dict[str, Any]]:
 
 
 def list_steps(repository: CheckpointRepository) -> list[int]:
-    return sorted(checkpoint.step for checkpoint in repository.list_checkpoints())
+    return sorted(checkpoint.step for checkpoint in repository.catalog.list_checkpoints())
 
 
 def test_list_shows_abandoned_damaged_and_best_checkpoints(
@@ -153,7 +153,7 @@ def test_prune_spares_what_a_job_may_need_however_its_run_is_named(
     add_job(api, checkpoints={"restored": {"step": 10, "attempt": 1}})
     assert checkpoints("prune", *target, "--delete").exit_code == 0
     add_job(api)
-    repository.claim(owner(2), "")
+    repository.claims.claim(owner(2), "")
     assert "has started or restarted" in str(checkpoints("prune", *target, "--delete").exception)
     add_job(api, attempt=2)
     (path / "steps/30.a1.mine/rank-00001").unlink()

@@ -70,7 +70,8 @@ def test_verdict_holds_for_one_attempt_and_is_shared(tier: BufferTier, passes: l
 
 def test_fetched_shard_replaces_the_corrupt_one_and_is_not_verified_again(tier: BufferTier, passes: list[int]) -> None:
     corrupt_newer(tier)
-    store = Mock(read_shard=lambda *_: ShardStream(len(DATA), lambda _: (chunk for chunk in [DATA])))
+    store = Mock()
+    store.reader.read_shard = lambda *_: ShardStream(len(DATA), lambda _: (chunk for chunk in [DATA]))
     source = SnapshotSource(lambda: {0: tier}, store)
     with pytest.raises(ShardCorrupt):
         source.complete_restore(NEWER, attempt=2)

@@ -26,11 +26,11 @@ def earlier(project: Project) -> Any:
     )
     run = CheckpointRepository(project.store, "runs/x/tiny", compatibility_key="", job_uid="old")
     checkpoint = CheckpointId(40, 1)
-    run.put_shard(
+    run.writer.put_shard(
         ShardRecord(checkpoint=checkpoint, rank=0, world_size=1, size_bytes=1, crc32s=(0,)),
         MemoryReader(memoryview(b"w")),
     )
-    run.commit(checkpoint, [Attempt(attempt=1)], 1)
+    run.writer.commit(checkpoint, [Attempt(attempt=1)], 1)
     job = project.api.responses[f"GET {TINY}"][1]
     job["metadata"]["namespace"] = "x"
     job["spec"] = {"nodes": 2, "command": ["x"], "checkpoint": STORE | {"directory": "/volume/out"}}
