@@ -28,7 +28,11 @@ class ResourceError(ConfigurationError):
 
 
 class RestoreError(TrainerError):
-    """The checkpoint is damaged, or belongs to a different rank, world size, model or dataset."""
+    """The checkpoint is damaged, or belongs to a different rank or world size. Another copy or attempt may succeed."""
+
+
+class IncompatibleCheckpointError(ConfigurationError):
+    """The checkpoint belongs to a different model, dataset or version, so no attempt with this spec can restore it."""
 
 
 class DamagedError(RestoreError):

@@ -41,6 +41,7 @@ from ciuic.protocol.units import format_bytes
 from ciuic_api.plurals import format_count
 from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
 from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.defaults import OVERLONG_RECORDS
 from ciuic_api.training.memory_estimate import Estimate
 from ciuic_api.training.snapshot_layout import BUFFERS, estimate_shard_bytes
 from ciuic_api.training.spec import RankWeightsMode, Training
@@ -173,7 +174,7 @@ class Trainer:
         self._setup_evaluation()
         training = self.training
         samples_per_step = self.stepper.samples_per_step(training.get_micro_steps())
-        weights = choose_weights(self.samples, training)
+        weights = choose_weights(self.samples, training, self.defaults)
         apply_spec_changes(self.state, training, weights, self.env.skips, samples_per_step, self.evaluation.samples)
         self.last_batch_size = samples_per_step
         self.order = build_sample_order(self.samples.sizes, training.seed, self.state.mixture)
@@ -274,7 +275,7 @@ class Trainer:
         self.defaults = {path: saved.get(path, value) for path, value in unresolved.get_defaults().items()}
         training = unresolved.resolve(world_size, self.defaults)
         model_dir = self.pretrained.directory if self.pretrained else None
-        self.data = JobData(training, model_dir, self.env, self.log.info)
+        self.data = JobData(training, model_dir, self.env, self.log.info, restored.data_paths if restored else ())
         self.sources = self.data.sources
         if restored is None:
             self.defaults = choose_defaults(training, self.sources, world_size)
@@ -318,7 +319,7 @@ class Trainer:
             TokenSplit,
             sources=self.sources,
             length=training.get_sequence_length(),
-            overlong=training.data.overlong_records,
+            overlong=training.get_overlong_records(),
         )
         self.samples = index_split(split=Split.TRAIN)
         if self.validation is None:
@@ -462,7 +463,8 @@ class Trainer:
             frozen_digest=self.frozen_digest,
             prompt_format=self.training.data.prompt_format,
             export_claim=self.export.claim,
-            defaults=self.defaults,
+            # The samples depend on this policy, so the run keeps it even if the job has written it.
+            defaults=self.defaults | {OVERLONG_RECORDS: str(self.training.get_overlong_records())},
         )
         self.checkpoints: CheckpointManager = CheckpointManager(
             self.env,

@@ -253,7 +253,8 @@ class RunScanner:
             return ()
         if is_from_script:
             return ("command was replaced with training",)
-        return describe_differences(store.files.read_fingerprint(), self._config.fingerprint)
+        stored = store.files.read_fingerprint()
+        return describe_differences(stored, self._config.fingerprint, self._config.former_fingerprint)
 
     def _check_manifests(
         self, store: CheckpointRepository, recorded: Sequence[Attempt], attempt: int, run_start: int

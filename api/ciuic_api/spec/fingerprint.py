@@ -14,10 +14,12 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from ciuic_api.training.defaults import FORMER_DEFAULTS
 from ciuic_api.wire.fingerprint import Fingerprint
 
 from .job import JobSpec
 from .masking import hash_text
+from .mutability import SOURCES_FIELD
 from .pod.validation import find_trainer_container
 
 MAX_FIELD_CHARACTERS = 6000
@@ -57,13 +59,30 @@ def build_fingerprint(spec: JobSpec, image: str | None) -> Fingerprint:
         "image": [image] if image else [],
     }
     fields |= _list_settings("training", spec.training)
+    if sources := spec.training.data.sources:
+        fields[f"{SOURCES_FIELD}[].weight"] = [str(source.weight) for source in sources if source.weight is not None]
     return {name: _limit_size(items) for name, items in fields.items()}
+
+
+def build_former_fingerprint(spec: JobSpec) -> Fingerprint:
+    """Return the fields that an earlier version wrote differently for the same spec.
+
+    A weight of 1 was left out of the sources while it was the default of the CRD.
+    """
+    if spec.training is None or spec.training.data.sources is None:
+        return {}
+    sources = [
+        source.model_copy(update={"weight": None}) if source.weight == 1 else source
+        for source in spec.training.data.sources
+    ]
+    return {name: tuple(items) for name, items in _list_settings(SOURCES_FIELD, sources)}
 
 
 def _list_settings(field: str, value: Any) -> Iterator[tuple[str, list[str]]]:
     """Yield a field for each setting of the built-in trainer."""
-    if value is None:
-        yield field, []
+    if value is None:  # The checkpoints keep the default, so the fingerprint must not depend on it.
+        former = FORMER_DEFAULTS.get(field.removeprefix("training."))
+        yield field, [] if former is None else [str(former)]
     elif isinstance(value, BaseModel):
         yield field, ["set"]
         for name, info in type(value).model_fields.items():

@@ -5,6 +5,7 @@ from typing import NamedTuple
 from pydantic.alias_generators import to_camel
 
 from ciuic_api.schema import cel
+from ciuic_api.training.defaults import FORMER_DEFAULTS
 from ciuic_api.training.spec import HUB_FIELDS, IMMUTABLE_FIELDS, RAW_DATA_FIELDS, Training
 
 _STATE = "oldSelf.?status.?state.orValue('')"
@@ -49,10 +50,14 @@ def _compare_field(dotted: str) -> str:
     for side in ("self", "oldSelf"):
         tests = " && ".join(f"has({side}.spec.{'.'.join(names[:depth])})" for depth in range(1, len(names) + 1))
         present[side] = f"({tests})" if len(names) > 1 else tests
-    return (
+    is_equal = (
         f"{present['self']} == {present['oldSelf']}"
         f" && (!{present['self']} || self.spec.{dotted} == oldSelf.spec.{dotted})"
     )
+    if former := FORMER_DEFAULTS.get(dotted.removeprefix("training.")):  # The API server has stored it in older jobs.
+        has_former = (f"(!{present[side]} || {side}.spec.{dotted} == '{former}')" for side in present)
+        return f"({is_equal} || {' && '.join(has_former)})"
+    return is_equal
 
 
 def _compare_data_paths() -> str:

@@ -10,6 +10,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from .defaults import FORMER_DEFAULTS, OVERLONG_RECORDS
+
 if TYPE_CHECKING:  # The agent must not import pydantic.
     from .model import Architecture, Model
     from .spec import Training
@@ -29,8 +31,9 @@ def build_compatibility_key(training: "Training") -> str:
         "sequence_length": training.sequence_length,  # The checkpoint has the value of a default or of Auto.
         "seed": training.seed,
     }
-    if "overlong_records" in training.data.model_dump(exclude_defaults=True):  # It changes the samples, not the digest.
-        key["overlong_records"] = training.data.overlong_records.value
+    overlong = training.data.overlong_records  # It changes the samples, but not the digest of the data.
+    if overlong not in (None, FORMER_DEFAULTS[OVERLONG_RECORDS]):
+        key["overlong_records"] = str(overlong)
     if (lora := training.lora) is not None:
         key["lora"] = {"r": lora.get_rank(), "lora_alpha": lora.get_alpha(), "target_modules": lora.target_modules}
         if lora.quantize:

@@ -2,13 +2,16 @@
 
 The API server does not store them, so a field is present only if the user wrote it. Each checkpoint holds the defaults
 of its run, so a change of this table affects only new runs.
+
+The defaults in the CRD are not kept in this way, so they never change. To change one, first move it into this table,
+and record its value in `FORMER_DEFAULTS`.
 """
 
 import enum
 from typing import Any
 
 Defaults = dict[str, Any]
-"""Maps the dotted path of a field, or `BATCH_SIZE`, to its default."""
+"""Maps the dotted path of a field, `BATCH_SIZE` or `SOURCE_WEIGHT` to its default."""
 
 
 class Kind(enum.StrEnum):
@@ -20,6 +23,9 @@ class Kind(enum.StrEnum):
 
 BATCH_SIZE = "batchSize"
 """The samples per step on all ranks together, unless accumulation.steps or a batch key of DeepSpeed is given."""
+SOURCE_WEIGHT = "sourceWeight"
+"""The weight of each source of records if the job gives no weights. With None, an epoch has each record once."""
+OVERLONG_RECORDS = "data.overlongRecords"
 MIN_BATCH_SIZE = 4
 MIN_EPOCH_STEPS = 50
 SAMPLES_PER_RANK = 8
@@ -49,7 +55,12 @@ _TABLE: dict[str, tuple[Any, ...]] = {
     "guards.spikeSigma":        (SPIKE_SIGMA, SPIKE_SIGMA, 0.0,      0.0),
 }
 # fmt: on
-DEFAULTS = {kind: {path: row[column] for path, row in _TABLE.items()} for column, kind in enumerate(Kind)}
+_FOR_ALL_KINDS: Defaults = {OVERLONG_RECORDS: "Truncate", SOURCE_WEIGHT: None}
+DEFAULTS = {
+    kind: {path: row[column] for path, row in _TABLE.items()} | _FOR_ALL_KINDS for column, kind in enumerate(Kind)
+}
+FORMER_DEFAULTS: Defaults = {OVERLONG_RECORDS: "Truncate"}
+"""The value that a field had before it joined the table. Stored runs depend on it, so it never changes."""
 
 
 def fit_batch_size(defaults: Defaults, samples: int, world_size: int) -> Defaults:

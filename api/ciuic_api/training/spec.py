@@ -11,7 +11,7 @@ from ciuic_api.schema import Quantity, Schema, bounded, cel, checked, directory_
 from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, AccumulationMode
 from .deepspeed_config import DeepSpeed, ParsedConfig, Precision, Settings, ZeroOptimization
 from .deepspeed_overrides import Fields, resolve_fields
-from .defaults import DEFAULTS, EVALUATIONS_PER_RUN, Defaults, Kind
+from .defaults import DEFAULTS, EVALUATIONS_PER_RUN, OVERLONG_RECORDS, Defaults, Kind
 from .learning_rate import LearningRate, compute_learning_rate
 from .model import AUX_LOSS_COEFFICIENTS, HUB_ID_PATTERN, MODELSCOPE_SCHEME, Model, Preset
 
@@ -207,9 +207,10 @@ class Data(Schema):
     held_out_every: Annotated[int, bounded(0, 10**9)] = 20
     """One in this many raw records is held out for evaluation. With 0, all records are used for training, and there is
     no evaluation."""
-    overlong_records: OverlongRecords = OverlongRecords.TRUNCATE
-    """The policy for a record with more tokens than `sequenceLength`. `Truncate` keeps the beginning of a conversation,
-    and splits a text into several records. `Skip` leaves the record out. The job reports how many lose tokens."""
+    overlong_records: OverlongRecords | None = None
+    """The policy for a record with more tokens than `sequenceLength`. `Truncate`, the default, keeps the beginning of a
+    conversation, and splits a text into several records. `Skip` leaves the record out. The job reports how many lose
+    tokens."""
 
     def overrides_tokenizer(self) -> bool:
         """Return whether the data is not encoded with the pretrained model's own tokenizer and chat template."""
@@ -786,6 +787,10 @@ class Training(Schema):
             return MIN_AUTO_SEQUENCE_LENGTH
         return self.sequence_length or int(self.get_defaults()["sequenceLength"])
 
+    def get_overlong_records(self) -> OverlongRecords:
+        """Return the policy for overlong records, or that of a new run if the settings have not been resolved yet."""
+        return self.data.overlong_records or OverlongRecords(self.get_defaults()[OVERLONG_RECORDS])
+
     def count_trainable_parameters(self, parameters: int) -> int:
         """Return the number of trained parameters, or an overestimate, for a model that has `parameters` in total."""
         if self.model.trainable_parameters is not None:
@@ -830,7 +835,7 @@ class Training(Schema):
 
     def lacks_data(self) -> bool:
         """Return whether a real model would train on the bundled sample text by default."""
-        if self.data != Data():
+        if self.data.model_copy(update={"overlong_records": None}) != Data():
             return False
         return self.kind is not Kind.TINY or self.model.architecture().parameters() > MAX_SAMPLE_MODEL_PARAMETERS
 

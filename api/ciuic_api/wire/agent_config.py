@@ -124,6 +124,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The job's checkpoint compatibility key. Checkpoints with an incompatible key are rejected."""
     fingerprint: dict[str, tuple[str, ...]] = {}
     """The settings of the built-in trainer that make the job one experiment. See `fingerprint`."""
+    former_fingerprint: dict[str, tuple[str, ...]] = {}
+    """The fields of the fingerprint that an earlier version wrote differently."""
     command: tuple[str, ...] = ()
     """The command of a custom training script. It is empty for the built-in trainer."""
     code_digest: str | None = None

@@ -15,11 +15,18 @@ MAX_COMPARED_ITEMS = 1024
 MAX_SIDE_CHARACTERS = 120
 
 
-def describe_differences(stored: Fingerprint, current: Fingerprint) -> tuple[str, ...]:
-    """Describe the first few differences, such as "training.weightDecay: `0.1` is now `0.2`". `stored` is untrusted."""
+def describe_differences(
+    stored: Fingerprint, current: Fingerprint, former: Fingerprint | None = None
+) -> tuple[str, ...]:
+    """Describe the first few differences, such as "training.weightDecay: `0.1` is now `0.2`". `stored` is untrusted.
+
+    `former` has the current settings as an earlier version wrote them. A field that matches either form is equal.
+    """
     differences = []
     for field, new in current.items():
         old = stored.get(field, new)[:MAX_COMPARED_ITEMS]
+        if former and old == former.get(field):
+            continue
         for operation, old_start, old_end, new_start, new_end in SequenceMatcher(None, old, new, False).get_opcodes():
             removed = _quote(old[old_start:old_end])
             added = _quote(new[new_start:new_end])

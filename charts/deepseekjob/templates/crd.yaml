@@ -437,7 +437,6 @@ spec:
                       path: /opt/ciuic/data/kjv
                       promptFormat: Chat
                       heldOutEvery: 20
-                      overlongRecords: Truncate
                     x-kubernetes-validations:
                     - message: training.data.path has no effect when sources is set; move it into sources or remove it
                       rule: '!has(self.sources) || self.path == ''/opt/ciuic/data/kjv'''
@@ -682,10 +681,9 @@ spec:
                         maximum: 1000000000
                       overlongRecords:
                         type: string
-                        description: The policy for a record with more tokens than `sequenceLength`. `Truncate` keeps the
-                          beginning of a conversation, and splits a text into several records. `Skip` leaves the record out.
-                          The job reports how many lose tokens.
-                        default: Truncate
+                        description: The policy for a record with more tokens than `sequenceLength`. `Truncate`, the default,
+                          keeps the beginning of a conversation, and splits a text into several records. `Skip` leaves the
+                          record out. The job reports how many lose tokens.
                         enum:
                         - Truncate
                         - Skip
@@ -3188,11 +3186,14 @@ spec:
             job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
             length and seed'
           fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.overlongRecords))
+        - rule: (((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.overlongRecords))
             == (has(oldSelf.spec.training) && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.overlongRecords))
             && (!(has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.overlongRecords))
-            || self.spec.training.data.overlongRecords == oldSelf.spec.training.data.overlongRecords)) || oldSelf.?status.?state.orValue('')
-            != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue() && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue()
+            || self.spec.training.data.overlongRecords == oldSelf.spec.training.data.overlongRecords) || (!(has(self.spec.training)
+            && has(self.spec.training.data) && has(self.spec.training.data.overlongRecords)) || self.spec.training.data.overlongRecords
+            == 'Truncate') && (!(has(oldSelf.spec.training) && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.overlongRecords))
+            || oldSelf.spec.training.data.overlongRecords == 'Truncate'))) || oldSelf.?status.?state.orValue('') != 'Complete'
+            && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue() && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue()
             || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
           message: 'training.data.overlongRecords cannot be changed after the job has saved a checkpoint or completed; delete
             the job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence

@@ -13,6 +13,7 @@ from ciuic_api.training.model import MODELSCOPE_SCHEME
 from ciuic_api.training.spec import EXPORT_DIRECTORY
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.machine import Machine, find_root, require_trainer
+from deepseekjob.cluster.recorded_job import RecordVersion
 from deepseekjob.errors import ClientError, NotFoundError
 from deepseekjob.manifests.validation import parse_spec
 from deepseekjob.notices import report_warning
@@ -84,11 +85,11 @@ def _check_base_model(machine: Machine, export: Path) -> None:
     if export.name != EXPORT_DIRECTORY or not (export / CONFIG_FILES[0]).is_file():
         return
     job = machine.get_run(export.parent.name).read_job() if OBJECT_NAME.fullmatch(export.parent.name) else None
-    if job is None:
+    if job is None or job.version < RecordVersion.WITH_MODELS:
         return
     models = describe_local_model({"model": {"pretrained": str(export)}}, Path.cwd())
     for path, digest in models.items():
-        if Path(path) != export and digest not in job.body["inputs"].values():
+        if Path(path) != export and digest not in job.file_digests.values():
             report_warning(
                 f"{path} has changed since run {export.parent.name} was trained on it, so the answers may be wrong."
                 " Restore that model, or fine-tune it again."

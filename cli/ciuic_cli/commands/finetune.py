@@ -1,14 +1,12 @@
 """The `finetune` subcommand, which writes the job file for a LoRA fine-tune and runs it as `run -f` would.
 
 The job's name ends with a digest of its settings and its data. The same command therefore finds its run again, and any
-other command begins a new one.
+other command begins a new one. See `finetune_runs.py`.
 """
 
 import copy
-import hashlib
 import json
 import os
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -21,8 +19,7 @@ from ciuic_api import API_VERSION, KIND
 from ciuic_api.names import LABEL_WATCHDOG, OBJECT_NAME
 from ciuic_api.schema import without_nulls
 from ciuic_api.spec.job import Accelerator
-from ciuic_api.training.defaults import DEFAULTS, Kind
-from ciuic_api.training.spec import EXPORT_DIRECTORY, Columns
+from ciuic_api.training.spec import Columns
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from ciuic_cli.common.console import is_local, print_hint
 from ciuic_cli.common.output import OutputFormat, print_data
@@ -31,18 +28,13 @@ from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.machine import Machine, find_root, require_linux
 from deepseekjob.cluster.store import build_store_settings
 from deepseekjob.errors import ClientError
-from deepseekjob.project.datasets import describe_local_inputs, is_local_data, is_local_model, read_chat_template
-from deepseekjob.project.manifest import choose_hardware, generate_name
+from deepseekjob.project.datasets import is_local_data, is_local_model
+from deepseekjob.project.manifest import choose_hardware
 
 from .chat import find_export, require_supported_model
+from .finetune_runs import Command, StoredRuns, find_convention, find_named_convention
 from .options import ClusterOptions, Detach, DryRunOutput, StoreEndpoint, StorePath, StoreSecret
 from .run import start_task
-
-DIGEST_CHARACTERS = 6
-NEUTRAL_FIELDS = ("epochs", "learningRate.peak", "sequenceLength")
-"""Writing out the default of one of these must not begin another run."""
-_DIGEST_SUFFIX = re.compile(rf"-[0-9a-f]{{{DIGEST_CHARACTERS}}}$")
-_MODEL_PREFIX = re.compile(r"(?i)^deepseek-(?=r\d|v\d|coder)")
 
 
 def fine_tune(
@@ -115,11 +107,6 @@ def fine_tune(
     if evaluation is not None and len(paths) > 1:  # A pattern such as data/*.jsonl also matches that file.
         paths = [path for path in paths if path != _spell_data_path(evaluation)]
     files = {"path": paths[0]} if len(paths) == 1 else {"sources": [{"path": path} for path in paths]}
-    training: Json = {
-        "model": {"pretrained": _normalize_path(model) if is_local_model(model, Path.cwd()) else model},
-        "data": files | {"heldOutEvery": 0},
-        "lora": {},
-    }
     options = {
         "lora.quantize": qlora or None,
         "data.columns": parse_columns(columns) if columns is not None else None,
@@ -128,9 +115,22 @@ def fine_tune(
         "sequenceLength": sequence_length,
         "eval.path": _spell_data_path(evaluation) if evaluation is not None else None,
     }
-    _apply_settings(training, _merge_settings(options, assignments or ()))
-    spec = _choose_hardware(gpus, cluster_options) | {"training": training}
-    metadata = {"name": name or _name_run(spec), "labels": {LABEL_WATCHDOG: "true"}}
+    command = Command(
+        model=_normalize_path(model) if is_local_model(model, Path.cwd()) else model,
+        data=files,
+        settings=_merge_settings(options, assignments or ()),
+        hardware=_choose_hardware(gpus, cluster_options),
+    )
+    checkpoint = build_store_settings(store, store_secret, store_endpoint, is_local=cluster_options.local)
+    # A preview creates no pod, which a cluster may need to read its store, and printing a job needs no store.
+    may_read_store = not dry_run or (cluster_options.local and output is OutputFormat.TABLE)
+    runs = StoredRuns(cluster_options.connect(), checkpoint if may_read_store else None)
+    if stored_name := resume or name:
+        convention = find_named_convention(stored_name, runs, is_resumed=resume is not None)
+    else:
+        convention = find_convention(command, runs)
+    spec = command.build_spec(convention)
+    metadata = {"name": name or command.build_name(convention), "labels": {LABEL_WATCHDOG: "true"}}
     job = {"apiVersion": API_VERSION, "kind": KIND, "metadata": metadata, "spec": spec}
     if dry_run and output is not OutputFormat.TABLE:
         _print_job(job, output, store, store_secret, store_endpoint)
@@ -184,27 +184,6 @@ def _parse_assignment(text: str) -> tuple[str, Any]:
         ) from error
 
 
-def _apply_settings(training: Json, settings: Json) -> None:
-    """Write dotted fields into `training`. Raises ClientError."""
-    has_lora = settings.get("lora", {}) is not None
-    defaults = DEFAULTS[Kind.LORA if has_lora else Kind.FULL]
-    for field, value in sorted(settings.items(), key=lambda setting: setting[0].count(".")):
-        if field in NEUTRAL_FIELDS and value == defaults[field]:
-            continue
-        *parents, last = field.split(".")
-        owner = training
-        for parent in parents:
-            owner = owner.setdefault(parent, {})
-            if not isinstance(owner, dict):
-                raise ClientError(f"--set {field} names a field of {parent}, which has no fields; set {parent} itself")
-        if value is None:
-            owner.pop(last, None)
-        elif isinstance(value, dict) and isinstance(owner.get(last), dict):
-            owner[last] |= value
-        else:
-            owner[last] = value
-
-
 def _spell_data_path(text: str) -> str:
     return _normalize_path(text) if is_local_data(text, Path.cwd()) else text
 
@@ -231,18 +210,6 @@ def _choose_hardware(gpus: int | None, cluster_options: ClusterOptions) -> Json:
     if gpus == 0 or (gpus is None and not count_gpus(os.environ)):
         return {"accelerator": str(Accelerator.CPU), "ranksPerNode": 1}
     return {"accelerator": str(Accelerator.NVIDIA), "ranksPerNode": gpus or 1}
-
-
-def _name_run(spec: Json) -> str:
-    spec = copy.deepcopy(spec)
-    read_chat_template(spec["training"]["data"], Path.cwd())
-    inputs = describe_local_inputs(spec["training"], Path.cwd())
-    digest = hashlib.sha256(json.dumps([spec, sorted(inputs.values())], sort_keys=True).encode()).hexdigest()
-    model = Path(spec["training"]["model"]["pretrained"])
-    stem = model.name
-    if stem == EXPORT_DIRECTORY and model.parent.name:  # That of an earlier run.
-        stem = _DIGEST_SUFFIX.sub("", model.parent.name)
-    return generate_name(_MODEL_PREFIX.sub("", stem), digest[:DIGEST_CHARACTERS])
 
 
 def _print_job(job: Json, output: OutputFormat, store: str | None, secret: str | None, endpoint: str | None) -> None:

@@ -2,7 +2,8 @@
 
 The name is the run's identity. Its *inputs* only guard against using a name again by mistake: if they differ, the run
 continues only with --resume. They are the words of a command, or the fields and the data files of a job file. Nothing
-shows which files and variables a command reads, so those are not compared.
+shows which files and variables a command reads, so those are not compared. Neither is a kind of input that the version
+of the record did not have.
 
 The run's directory decides if it has progress. Otherwise the store does, as on a new machine.
 """
@@ -23,7 +24,7 @@ from ciuic_api.training.compatibility import build_compatibility_key, describe_k
 from ciuic_api.wire.messages import Owner
 from deepseekjob.cluster.job_summary import get_command, read_status
 from deepseekjob.cluster.kube import Json
-from deepseekjob.cluster.recorded_job import RecordedJob
+from deepseekjob.cluster.recorded_job import RECORD_VERSION, RecordedJob, RecordVersion
 from deepseekjob.errors import ClientError
 from deepseekjob.manifests.validation import parse_spec
 from deepseekjob.project.datasets import describe_local_inputs
@@ -82,13 +83,24 @@ def describe_inputs(spec: Json, project: str) -> dict[str, str]:
         if field not in LIVE_FIELDS:
             text = re.sub(project_pattern, ".", json.dumps(value, sort_keys=True))
             inputs[field] = hashlib.sha256(text.encode()).hexdigest()
-    for path, digest in describe_local_inputs(spec.get("training", {}), Path(project)).items():
-        inputs[move_path(path, {project: "."})] = digest
-    return inputs
+    return inputs | _describe_files(spec, project, RECORD_VERSION)
+
+
+def _describe_files(spec: Json, project: str, version: RecordVersion) -> dict[str, str]:
+    digests = describe_local_inputs(spec.get("training", {}), Path(project), version)
+    return {move_path(path, {project: "."}): digest for path, digest in digests.items()}
 
 
 def compute_checksum(job: Json) -> int:
     return zlib.crc32(json.dumps(job["inputs"], sort_keys=True).encode())
+
+
+def _describe_as(job: Json, version: RecordVersion) -> Json:
+    """Return a new job with the inputs that a record of this version has."""
+    if version is RECORD_VERSION or "training" not in job["spec"]:
+        return job
+    fields = {name: digest for name, digest in job["inputs"].items() if not name.startswith((".", "/"))}
+    return job | {"inputs": fields | _describe_files(job["spec"], job["place"]["project"], version)}
 
 
 def has_checkpoint(status: JobStatus) -> bool:
@@ -152,9 +164,10 @@ def continue_recorded(job: Json, previous: RecordedJob, stored: StoredRun | None
     project = (before.get("place") or job["place"])["project"]
     if project != job["place"]["project"]:
         raise ClientError(f"run {name} belongs to the directory {project}; continue it there, or use --name NEW_NAME")
-    inputs = job["inputs"]
+    comparable = _describe_as(job, previous.version)
+    inputs = comparable["inputs"]
     changes = [field for field in before["inputs"] | inputs if before["inputs"].get(field) != inputs.get(field)]
-    if changes and (mismatch := _describe_mismatch(job, before)):
+    if changes and (mismatch := _describe_mismatch(comparable, previous)):
         raise ClientError(
             f"{mismatch}. The checkpoints of run {name} fit only the model and data that it was started with. Use those"
             " as before, or start a new run with --name NEW_NAME. To keep what was learned, name this run's export as"
@@ -185,15 +198,14 @@ def continue_recorded(job: Json, previous: RecordedJob, stored: StoredRun | None
     }
 
 
-def _describe_mismatch(job: Json, before: Json) -> str:
-    """Return why the built-in trainer would refuse the checkpoints of `before`, or an empty string."""
-    old = parse_spec(before).training
+def _describe_mismatch(job: Json, previous: RecordedJob) -> str:
+    """Return why the built-in trainer would refuse the checkpoints of `previous`, or an empty string."""
+    old = parse_spec(previous.body).training
     new = parse_spec(job).training
     if old is None or new is None:
         return ""
-    for name, digest in before["inputs"].items():
-        is_file = name.startswith((".", "/"))
-        if is_file and digest not in job["inputs"].values():
+    for name, digest in previous.file_digests.items():
+        if digest not in job["inputs"].values():
             return f"{name} has changed, or is no longer used"
     if old.is_quantized != new.is_quantized:
         return f"the run was started {'with' if old.is_quantized else 'without'} --qlora (lora.quantize)"
@@ -236,7 +248,8 @@ def continue_stored(job: Json, stored: StoredRun, previous: RecordedJob | None, 
         raise ClientError(_describe_unreleased(job))
     if not stored.has_checkpoints and not stored.is_complete:
         return job
-    if stored.spec.get(CHECKSUM_FIELD) != compute_checksum(job):
+    checksums = [compute_checksum(_describe_as(job, version)) for version in RecordVersion]
+    if stored.spec.get(CHECKSUM_FIELD) not in checksums:
         raise ClientError(f"run {name} in {store} has another command, settings or data. {_offer_choices(name)}")
     if stored.is_complete:
         return job | {"status": JobStatus(state=State.COMPLETE).to_json()}

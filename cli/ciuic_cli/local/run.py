@@ -1,7 +1,8 @@
 """Opens a local run: takes its lock, lets `continuation.py` decide how it starts, and prepares its directory.
 
-Besides the usual fields, the stored job has its `inputs`, its `place` (see `recorded_job.py`) and `isNamed`. Each start
-of a command without a name is a new run, so such a start also deletes old ones that have nothing to continue.
+Besides the usual fields, the stored job has its `inputs`, its `place` and its `recordVersion` (see
+`recorded_job.py`), and `isNamed`. Each start of a command without a name is a new run, so such a start also deletes old
+ones that have nothing to continue.
 """
 
 import os
@@ -27,7 +28,7 @@ from deepseekjob.cluster.job_summary import JobSummary, read_status, summarize_j
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.machine import POLL_SECONDS, ROOT_ENV, Machine, RunDirectory, require_trainer
-from deepseekjob.cluster.recorded_job import RecordedJob, describe_place, find_output_directory
+from deepseekjob.cluster.recorded_job import RECORD_VERSION, RecordedJob, describe_place, find_output_directory
 from deepseekjob.errors import ClientError
 from deepseekjob.notices import report_hint
 
@@ -173,6 +174,7 @@ def _build_new_job(machine: Machine, local_job: LocalJob) -> Json:
     identity = {"uid": str(uuid.uuid4()), "creationTimestamp": created, "generation": 1, "resourceVersion": "1"}
     return body | {
         "metadata": body["metadata"] | identity,
+        "recordVersion": RECORD_VERSION,
         "inputs": continuation.describe_inputs(body["spec"], place["project"]),
         "place": place,
         "isNamed": local_job.is_named,

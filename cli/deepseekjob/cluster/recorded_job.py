@@ -7,15 +7,29 @@ The run is a *copy* if its old place still has it. Whatever is outside both dire
 In a store outside them, the copy therefore gets a run of its own, which is empty at first.
 """
 
+import enum
 import hashlib
 from dataclasses import dataclass
 from pathlib import Path
 
 from ciuic_api.moved_paths import move_paths
+from deepseekjob.errors import ClientError
 
 from .job_summary import read_status
 from .kube import Json
 from .location import RunLocation
+
+
+class RecordVersion(enum.IntEnum):
+    """The format of a local run's record. Each one adds a kind of input."""
+
+    WITHOUT_MODELS = 0
+    """The inputs have the data, and the weights of an adapter that the run starts from."""
+    WITH_MODELS = 1
+    """They also have the files of a local model."""
+
+
+RECORD_VERSION = max(RecordVersion)
 
 
 @dataclass(frozen=True)
@@ -25,6 +39,24 @@ class RecordedJob:
     body: Json
     """The job with the paths that it has now."""
     is_copy: bool = False
+
+    @property
+    def version(self) -> RecordVersion:
+        """The format of the record. Raises ClientError if a later release has written it."""
+        unmarked = RecordVersion.WITH_MODELS if "arguments" in self.written else RecordVersion.WITHOUT_MODELS
+        number = self.written.get("recordVersion", unmarked)
+        try:
+            return RecordVersion(number)
+        except ValueError:
+            raise ClientError(
+                f"run {self.written['metadata']['name']} has a record of version {number!r:.20}, but this release"
+                f" supports up to {RECORD_VERSION}; upgrade deepseekjob, or use --name NEW_NAME"
+            ) from None
+
+    @property
+    def file_digests(self) -> dict[str, str]:
+        """The inputs that are local data or models, by their paths."""
+        return {name: digest for name, digest in self.body["inputs"].items() if name.startswith((".", "/"))}
 
     @property
     def has_moved(self) -> bool:

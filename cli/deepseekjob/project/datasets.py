@@ -40,6 +40,7 @@ from ciuic_store.credential_files import may_hold_credentials
 from ciuic_store.datasets import Chunk, File, Manifest, get_chunk_key, get_manifest_key, list_bucket_objects
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
+from deepseekjob.cluster.recorded_job import RECORD_VERSION, RecordVersion
 from deepseekjob.cluster.store import open_run_store
 from deepseekjob.errors import ClientError
 from deepseekjob.notices import format_names, report_hint
@@ -227,18 +228,23 @@ def is_local_model(value: str, base: Path) -> bool:
     return value.startswith((".", "~")) or (bool(value) and (base / value).is_dir())
 
 
-def describe_local_inputs(training: Json, base: Path) -> dict[str, str]:
+def describe_local_inputs(training: Json, base: Path, version: RecordVersion = RECORD_VERSION) -> dict[str, str]:
     """Return a digest of the content of each local dataset and of a local model, by the absolute path.
 
-    A dataset counts with the files that the trainer reads. Unchanged files are not read again.
+    A dataset counts with the files that the trainer reads. Unchanged files are not read again. An earlier `version`
+    gives only the kinds of input that its runs have recorded.
     """
+    paths = [block["path"] for _, block in list_data_blocks(training) if "://" not in block["path"]]
+    models = {}
+    if version >= RecordVersion.WITH_MODELS:
+        models = describe_local_model(training, base)
+    elif pretrained := (training.get("model") or {}).get("pretrained"):
+        paths.append(f"{pretrained}/adapter_model.safetensors")
     digests = {}
-    for _, block in list_data_blocks(training):
-        if "://" not in block["path"]:
-            path = _resolve_local_path(base, block["path"])
-            with suppress(OSError):  # It is on a hub, or the trainer reports it.
-                digests[str(path)] = _compute_content_digest(path, list(map(Path, list_data_files(str(path)))))
-    return digests | describe_local_model(training, base)
+    for path in (_resolve_local_path(base, text) for text in paths):
+        with suppress(OSError):  # It is on a hub, or the trainer reports it.
+            digests[str(path)] = _compute_content_digest(path, list(map(Path, list_data_files(str(path)))))
+    return digests | models
 
 
 def describe_local_model(training: Json, base: Path) -> dict[str, str]:

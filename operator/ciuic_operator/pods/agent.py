@@ -16,7 +16,7 @@ from ciuic_api import names
 from ciuic_api.launchers import LaunchMode
 from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.checkpoint import AutomaticSaveMode, Checkpoint
-from ciuic_api.spec.fingerprint import build_fingerprint
+from ciuic_api.spec.fingerprint import build_fingerprint, build_former_fingerprint
 from ciuic_api.spec.job import HookMode, JobSpec
 from ciuic_api.spec.masking import build_archived_spec
 from ciuic_api.spec.pod.merge import merge_template
@@ -197,6 +197,7 @@ def _add_store_settings(config: AgentConfig, job: Job, checkpoint: Checkpoint) -
         config,
         store=build_store_config(job),
         fingerprint=dict(build_fingerprint(spec, chosen_image)),
+        former_fingerprint=dict(build_former_fingerprint(spec)),
         archived_job=ArchivedJob(created=job.created_at.timestamp(), owner=job.owner, spec=build_archived_spec(spec)),
     )
 

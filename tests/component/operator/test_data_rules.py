@@ -69,4 +69,5 @@ def test_only_weights_can_change_after_a_checkpoint(api: ApiServer) -> None:
     assert "sources[].columns cannot be changed" in changed(WEB, {**CODE, "columns": {"text": "a"}})
     assert "training.data.chatTemplate cannot be changed" in changed(WEB, CODE, chatTemplate="x")
     assert "training.data.overlongRecords cannot be changed" in changed(WEB, CODE, overlongRecords="Skip")
+    assert changed(WEB, CODE, overlongRecords="Truncate") == "", "an earlier CRD has stored this value unasked"
     api.kubectl("delete", "dsj", "data-rules")

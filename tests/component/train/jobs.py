@@ -48,6 +48,15 @@ def install_shards(running: Job, checkpoint: CheckpointId, payloads: list[bytear
         assert tier.write(checkpoint, persist=False, chunks=[memoryview(shard)], size_bytes=len(shard))
 
 
+def read_shards(running: Job, checkpoint: CheckpointId) -> list[bytearray]:
+    results = []
+    for rank in range(WORLD_SIZE):
+        pinned, payload = open_verified(running.tier(rank), checkpoint)
+        with pinned:
+            results.append(bytearray(payload))
+    return results
+
+
 def shard_bytes(running: Job, rank: int, tensor: str) -> bytes:
     pinned, payload = open_verified(running.tier(rank), running.newest())
     with pinned:

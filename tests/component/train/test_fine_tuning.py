@@ -28,7 +28,7 @@ from ciuic_trainer.commands.export import main as export_checkpoint
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.weight_files import LocalWeightFiles, require_complete_files
-from tests.component.train.jobs import commit_snapshot
+from tests.component.train.jobs import commit_snapshot, install_shards, read_shards
 from tests.component.train.plain_loop import LINES, train_with_plain_loop
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
 from tests.support.fakes.hub import serve_mirror
@@ -160,6 +160,28 @@ def test_sources_without_weights_give_each_record_once_and_leave_out_the_validat
     assert len(set(losses)) == len(losses) == 10
     (warning,) = attempt.records("warning")
     assert "also trained on test.jsonl" in warning["message"] and attempt.records("eval")
+
+
+def test_run_keeps_the_files_that_it_has_started_with(context, tmp_path):
+    call(context, write_model, tmp_path / "model")
+    (tmp_path / "data").mkdir()
+    lines = LINES.splitlines()
+    (tmp_path / "data/a.jsonl").write_text("\n".join(lines[:8]))
+    (tmp_path / "data/b.jsonl").write_text("\n".join(lines[8:12]))
+    data = {"path": str(tmp_path / "data"), "chatTemplate": TEMPLATE, "heldOutEvery": 0}
+    fields = {"steps": 4, "model": {"pretrained": str(tmp_path / "model")}, "data": data}
+    store = StoreConfig(bucket="", prefix="run", directory=str(tmp_path))
+    with job(context, tmp_path / "job", fields, memory_every=2) as running:
+        first = start(running, 1, store)
+        assert first.wait() == (0, 0), first.outputs()
+        shards = read_shards(running, CheckpointId(2, 1))
+    edited = fields | {"eval": {"path": str(tmp_path / "data/b.jsonl")}}
+    with job(context, tmp_path / "edited", edited) as running:
+        install_shards(running, CheckpointId(2, 1), shards)
+        resumed = start(running, 2, store, restore=CheckpointId(2, 1))
+        assert resumed.wait() == (0, 0), resumed.outputs()
+    assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}
+    assert "also trained on training.eval.path" in resumed.output(0)
 
 
 def tie_stop_token(directory: Path, others: int) -> None:

@@ -24,6 +24,7 @@ from tests.component.train.jobs import (
     FULL_STEPS,
     WORLD_SIZE,
     install_shards,
+    read_shards,
     receive_all,
     shard_bytes,
     training,
@@ -266,7 +267,7 @@ def test_checkpoint_of_other_data_is_rejected(
     with job(context, tmp_path, training(tmp_path / "tokens")) as running:
         install_shards(running, newest, read_shards(clean[0], newest))
         refused = running.start(2, restore=newest, compatibility_key=build_compatibility_key(clean[0].training))
-        assert refused.wait() == (1, 1), refused.outputs()
+        assert refused.wait() == (78, 78), "no other attempt could restore it"
     assert "the checkpoint is incompatible: the digest of training.data is " in refused.output(0)
 
 
@@ -313,12 +314,3 @@ def simulate_download(running: Job, checkpoint: CheckpointId) -> None:
     for rank in range(WORLD_SIZE):
         running.tier_directory(rank).rename(running.directory / f"lost-{rank}")
     install_shards(running, checkpoint, payloads)
-
-
-def read_shards(running: Job, checkpoint: CheckpointId) -> list[bytearray]:
-    results = []
-    for rank in range(WORLD_SIZE):
-        pinned, payload = open_verified(running.tier(rank), checkpoint)
-        with pinned:
-            results.append(bytearray(payload))
-    return results

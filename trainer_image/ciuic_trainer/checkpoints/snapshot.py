@@ -27,13 +27,14 @@ from ciuic_store.snapshots.shard_format import ShardCursor, ShardHeader, TensorS
 from ciuic_trainer.engine.adapter import Engine, full_shape, partition_range, partition_size
 from ciuic_trainer.engine.device import Device
 from ciuic_trainer.engine.digest import reduce_digests
-from ciuic_trainer.errors import DamagedError, PeerDamagedError, RestoreError
+from ciuic_trainer.errors import DamagedError, IncompatibleCheckpointError, PeerDamagedError
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
 DTYPES = {
     torch.float64: "F64", torch.float32: "F32", torch.bfloat16: "BF16", torch.float16: "F16", torch.int64: "I64",
     torch.int32: "I32", torch.uint8: "U8", torch.bool: "BOOL",
 }  # fmt: skip
+_USE_SAME_MODEL = "use the model, the image and the accelerator that wrote it, or start a run with another name"
 
 
 @dataclass(frozen=True)
@@ -67,13 +68,15 @@ def capture_engine(engine: Engine, device: Device, *, run: dict[str, Any], train
 
 
 def restore_engine(shard: ShardCursor, engine: Engine, device: Device) -> None:
-    """Load a checkpoint shard into the engine. Raises RestoreError if incompatible or damaged."""
+    """Load a checkpoint shard into the engine. Raises IncompatibleCheckpointError, or RestoreError if damaged."""
     state = shard.header.state
     model_buffers = get_persistent_buffers(engine)
     generators = capture_rng_state(device)[0] if state["rng"] else {}  # Resharding drops the RNG state.
     expected = {*_partitioned_names(len(state["layout"])), *model_buffers, *generators}
     if missing := sorted(expected ^ shard.header.specs.keys()):
-        raise RestoreError(f"the checkpoint has missing or unexpected tensors: {', '.join(missing[:5])}")
+        raise IncompatibleCheckpointError(
+            f"the checkpoint has missing or unexpected tensors: {', '.join(missing[:5])}; {_USE_SAME_MODEL}"
+        )
     others = {}
     with engine.overwrite_master_weights():
         targets = _plan_partitions(shard.header, engine)
@@ -120,10 +123,10 @@ def _plan_partitions(shard: ShardHeader, engine: Engine) -> dict[str, list[torch
     shapes = dict(chain(*current))
     saved_shapes = dict(chain(*saved))
     if differing := sorted(name for name in {*shapes, *saved_shapes} if shapes.get(name) != saved_shapes.get(name)):
-        raise RestoreError(
+        raise IncompatibleCheckpointError(
             f"the checkpoint belongs to a different model: {differing[0]} has shape {saved_shapes.get(differing[0])} in"
             f" the checkpoint and {shapes.get(differing[0])} in this job, and {len(differing) - 1} more parameters"
-            " differ"
+            f" differ; {_USE_SAME_MODEL}"
         )
     tensors = _partitioned_tensors(engine)
     targets: dict[str, list[torch.Tensor]] = {name: [] for name in _partitioned_names(len(saved))}

@@ -7,6 +7,7 @@ import msgspec
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.compatibility import describe_key_difference
+from ciuic_api.training.defaults import FORMER_DEFAULTS, OVERLONG_RECORDS, SOURCE_WEIGHT
 from ciuic_store.manifest import RunMetadata, Stored, convert_strictly
 from ciuic_store.snapshots.shard_format import ShardCursor, ShardHeader
 from ciuic_trainer.checkpoints.async_writer import open_restored_shard
@@ -15,7 +16,7 @@ from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import ORDER_VERSION
 from ciuic_trainer.engine.adapter import Engine
 from ciuic_trainer.engine.device import Device
-from ciuic_trainer.errors import RestoreError
+from ciuic_trainer.errors import IncompatibleCheckpointError
 from ciuic_trainer.optim.dynamic_accumulation import AccumulationState
 from ciuic_trainer.optim.guards import GuardState
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState
@@ -65,7 +66,7 @@ def take_snapshot(engine: Engine, train: TrainState, device: Device, run: RunMet
 def restore_snapshot(shard: ShardCursor, engine: Engine, device: Device, run: RunMetadata) -> TrainState:
     """Load a checkpoint shard into the engine and return the loop state.
 
-    Raises RestoreError if incompatible or damaged.
+    Raises IncompatibleCheckpointError, or RestoreError if the shard is damaged.
     """
     _require_compatible(load_section(shard.header, "run", RunMetadata), run)
     train = load_section(shard.header, "train", TrainState)
@@ -74,17 +75,26 @@ def restore_snapshot(shard: ShardCursor, engine: Engine, device: Device, run: Ru
 
 
 def read_run_metadata(env: RankEnv, checkpoint: CheckpointId) -> RunMetadata:
-    """Read the run's metadata from the header of the attempt's checkpoint."""
+    """Read the run's metadata from the header of the attempt's checkpoint.
+
+    The defaults that its writer did not record yet are added with the values that the run has used.
+    """
     with open_restored_shard(env, checkpoint) as shard:
-        return load_section(shard.header, "run", RunMetadata)
+        run = load_section(shard.header, "run", RunMetadata)
+        mixture = load_section(shard.header, "train", TrainState).mixture
+    unrecorded = FORMER_DEFAULTS | {SOURCE_WEIGHT: 1 if set(mixture.weights) == {1} else None}
+    return msgspec.structs.replace(run, defaults=unrecorded | run.defaults)
 
 
 def load_section(shard: ShardHeader, name: str, struct_type: type[Stored]) -> Stored:
-    """Load one section of a shard's JSON state. Raises RestoreError if a field is missing, unknown or invalid."""
+    """Load one section of a shard's JSON state.
+
+    Raises IncompatibleCheckpointError if a field is missing, unknown or invalid.
+    """
     try:
         return convert_strictly(shard.state.get(name), struct_type)
     except msgspec.ValidationError as error:
-        raise RestoreError(
+        raise IncompatibleCheckpointError(
             f"cannot load the {name} state of checkpoint {shard.identity.checkpoint}: {error};"
             " use the version and command that wrote it, or start a run with another name"
         ) from error
@@ -92,14 +102,18 @@ def load_section(shard: ShardHeader, name: str, struct_type: type[Stored]) -> St
 
 def _require_compatible(saved: RunMetadata, current: RunMetadata) -> None:
     problem = describe_key_difference(saved.compatibility_key, current.compatibility_key)
+    overlong = current.defaults.get(OVERLONG_RECORDS)
     for name, old, new in (
         ("the digest of training.data", saved.data_digest, current.data_digest),
+        (f"training.{OVERLONG_RECORDS}", saved.defaults.get(OVERLONG_RECORDS, overlong), overlong),
         ("the sequence length", saved.sequence_length, current.sequence_length),
     ):
         if not problem and old != new:
             problem = f"{name} is {old} in the checkpoint and {new} in this job"
+    if saved.data_digest != current.data_digest:
+        problem += ", so the records, the tokenizer or a field of training.data have changed"
     if problem:
-        raise RestoreError(
+        raise IncompatibleCheckpointError(
             f"the checkpoint is incompatible: {problem}; undo the change, or start a run with another name. To keep"
             " what was learned, make this run's export its training.model.pretrained"
         )

@@ -79,7 +79,7 @@ def print_preview(training: Training, env: RankEnv, run_dir: Path | None) -> Non
         longest = max_sequence_length(data.sources, [Split.TRAIN])
         training = resolve_auto_sizes(training, world_size, MemoryBudget(host=sys.maxsize, device=None), longest)
     length = training.get_sequence_length()
-    samples = TokenSplit(data.sources, Split.TRAIN, length, overlong=training.data.overlong_records)
+    samples = TokenSplit(data.sources, Split.TRAIN, length, overlong=training.get_overlong_records())
     for _, message in data.list_warnings(samples):
         print(f"warning: {message}")
     epoch = Epoch.from_split(samples, training)

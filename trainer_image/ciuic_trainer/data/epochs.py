@@ -8,7 +8,7 @@ from typing import Self
 
 from ciuic_api.plurals import format_count
 from ciuic_api.training.accumulation import compute_micro_steps
-from ciuic_api.training.defaults import Defaults, fit_batch_size
+from ciuic_api.training.defaults import SOURCE_WEIGHT, Defaults, fit_batch_size
 from ciuic_api.training.spec import Training
 
 from .dataset import Split, TokenFiles, TokenSplit
@@ -45,12 +45,12 @@ class Epoch:
         return trained_samples // interval > (trained_samples - step_samples) // interval
 
 
-def choose_weights(split: TokenSplit, training: Training) -> tuple[int, ...]:
-    """Return the weight of each source. If the job gives none, an epoch has each record once."""
+def choose_weights(split: TokenSplit, training: Training, defaults: Defaults) -> tuple[int, ...]:
+    """Return the weight of each source. If the job gives none, the defaults of its run decide."""
     has_weights = any(source.weight is not None for source in training.data.all_sources())
     if has_weights or not split.records or len(split.sizes) == 1:
         return training.data.weights()
-    return tuple(map(sum, split.sizes))
+    return tuple(defaults[SOURCE_WEIGHT] or sum(sizes) for sizes in split.sizes)
 
 
 def describe_held_out(sources: Sequence[TokenFiles]) -> str:

@@ -76,11 +76,14 @@ class JobData:
         model_dir: Path | None,
         env: RankEnv,
         log: Callable[[str], None],
+        saved_locations: Sequence[str] = (),
     ) -> None:
         """Locate the token files of each data source, and tokenize raw data that has none yet.
 
-        `model_dir` has the pretrained model's tokenizer. Raises ConfigurationError.
+        `model_dir` has the pretrained model's tokenizer. `saved_locations` are the `locations` in the checkpoint that
+        the run resumes from. Raises ConfigurationError.
         """
+        self._saved_locations = saved_locations
         self._training = training
         self._env = env
         self._log = log
@@ -213,24 +216,23 @@ class JobData:
     def _provide_dataset(self, source: Source, directory: Path) -> None:
         """Make `directory` hold the dataset for a source of raw data."""
         path = source.path
-        files = []
         selection = source.model_dump(mode="json", exclude={"path", "weight"}, exclude_none=True)
         parts = [b"fine-tuning"] if self._training.model.pretrained else []
         if selection:
             parts.append(msgspec.json.encode(selection, order="sorted"))
-        if source.is_on_hub():
-            parts.append(path.encode())
-        elif path != SAMPLE_DATA_PATH:
-            files = self._select_files(path)
-        versions = [f"{file.name} {file.size_bytes} {file.version}".encode() for file in files]
-        signature = "sample" if path == SAMPLE_DATA_PATH else self._hash([*parts, *versions])
         stamp = directory / _STAMP
-        if stamp.exists() and msgspec.json.decode(stamp.read_bytes(), type=_Stamp).signature == signature:
+        cached = msgspec.json.decode(stamp.read_bytes(), type=_Stamp) if stamp.exists() else None
+        files: list[RawFile] = []
+        if source.is_on_hub():
+            wanted = self._build_stamp([*parts, path.encode()], files, cached)
+        elif path == SAMPLE_DATA_PATH:
+            wanted = _Stamp("sample", "sample")
+        else:
+            files, wanted = self._choose_files(path, parts, cached)
+        if wanted == cached:
             self._log(f"{DETAIL_PREFIX}data: using the cached tokens of {path}")
             return
-        key = signature
-        if any(file.local_path for file in files):
-            key = self._hash([*parts, *map(self._hash_content, files)])
+        key = wanted.key
         stamp.unlink(missing_ok=True)
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir(parents=True)
@@ -243,20 +245,49 @@ class JobData:
             self._tokenize(source, files, directory)
             if self._env.store is not None and self._env.rank == 0:
                 self._upload(key, directory)
-        write_atomically(stamp, msgspec.json.encode(_Stamp(signature, key)))
+        write_atomically(stamp, msgspec.json.encode(wanted))
 
-    def _select_files(self, path: str) -> list[RawFile]:
+    def _build_stamp(self, parts: Sequence[bytes], files: Sequence[RawFile], cached: _Stamp | None) -> _Stamp:
+        """Name the dataset of these files. Local files are read only if they differ from those of the pod's copy."""
+        versions = [f"{file.name} {file.size_bytes} {file.version}".encode() for file in files]
+        signature = self._hash([*parts, *versions])
+        if cached is not None and cached.signature == signature:
+            return cached
+        if any(file.local_path for file in files):
+            return _Stamp(signature, self._hash([*parts, *map(self._hash_content, files)]))
+        return _Stamp(signature, signature)
+
+    def _choose_files(self, path: str, parts: Sequence[bytes], cached: _Stamp | None) -> tuple[list[RawFile], _Stamp]:
+        """Return the files to train on, and their stamp. A run that has started with all files of a path keeps them."""
+        found = self._find_files(path)
+        files = self._select_files(found)
+        stamp = self._build_stamp(parts, files, cached)
+        if self._saved_locations and files != found and _get_store_url(stamp.key) not in self._saved_locations:
+            whole = self._build_stamp(parts, found, cached)
+            if _get_store_url(whole.key) in self._saved_locations:
+                self.pitfalls.append(
+                    f"The model is also trained on training.eval.path, because the run has started with all of {path}."
+                    " To evaluate on records that it has not learned, name other files."
+                )
+                return found, whole
+        if not files:
+            raise ConfigurationError(
+                f"{path} has only the files of training.eval.path, which are never trained on; evaluate on other files"
+            )
+        self._check_names(path, files)
+        return files, stamp
+
+    def _select_files(self, files: list[RawFile]) -> list[RawFile]:
         """Return the raw files of a source, except those that `training.eval.path` names."""
-        files = self._find_files(path)
         evaluation = self._training.eval.path
         if evaluation is not None and evaluation.startswith(("/", S3_SCHEME)):
             with suppress(ConfigurationError):  # `open_validation_data` reports it.
                 reserved = {_identify(file) for file in self._find_files(evaluation)}
                 files = [file for file in files if _identify(file) not in reserved]
-        if not files:
-            raise ConfigurationError(
-                f"{path} has only the files of training.eval.path, which are never trained on; evaluate on other files"
-            )
+        return files
+
+    def _check_names(self, path: str, files: Sequence[RawFile]) -> None:
+        """Warn if a directory has a file whose name suggests that it is meant for evaluation."""
         directory = path.rstrip("/") + "/"
         names = [file.name.removeprefix(directory) for file in files if file.name.startswith(directory)]
         suspects = [name for name in names if _EVALUATION_NAME.search(name)]
@@ -265,7 +296,6 @@ class JobData:
                 f"The model is also trained on {suspects[0]}, because it is in {path}. To prevent that, name only the"
                 " training files, or name this one in training.eval.path (--eval of `finetune`)."
             )
-        return files
 
     def _find_files(self, path: str) -> list[RawFile]:
         return find_remote_files(path, self._env) if path.startswith(S3_SCHEME) else find_local_files(path)
@@ -366,8 +396,9 @@ class _ValidationData(JobData):
     def _reject_unused_settings(self) -> None:
         """Accept all settings, because they were written for the training data."""
 
-    def _select_files(self, path: str) -> list[RawFile]:
-        return self._find_files(path)
+    def _choose_files(self, path: str, parts: Sequence[bytes], cached: _Stamp | None) -> tuple[list[RawFile], _Stamp]:
+        files = self._find_files(path)
+        return files, self._build_stamp(parts, files, cached)
 
 
 def open_validation_data(

@@ -2,7 +2,7 @@
 
 import json
 
-from ciuic_api.spec.fingerprint import MAX_FIELD_CHARACTERS, build_fingerprint
+from ciuic_api.spec.fingerprint import MAX_FIELD_CHARACTERS, build_fingerprint, build_former_fingerprint
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.wire.fingerprint import Fingerprint, describe_differences
 from tests.support.builders import job, status
@@ -32,6 +32,16 @@ def test_training_settings_are_compared_except_for_the_length() -> None:
 
 def test_field_that_the_stored_fingerprint_lacks_is_equal() -> None:
     assert describe_differences({"removed": ("1",)}, fingerprint("train:2")) == ()
+
+
+def test_added_or_removed_weight_is_a_change():
+    unweighted, weighted = (
+        JobSpec.model_validate({"nodes": 1, "training": {"steps": 1, "data": {"sources": [{"path": "/a", **weight}]}}})
+        for weight in ({}, {"weight": 1})
+    )
+    for old, new in ((unweighted, weighted), (weighted, unweighted)):
+        stored = build_fingerprint(old, None)
+        assert describe_differences(stored, build_fingerprint(new, None), build_former_fingerprint(new))
 
 
 def test_secrets_are_hashed() -> None:

@@ -67,7 +67,8 @@ def test_writing_a_default_changes_nothing(kind: dict[str, Any]) -> None:
     for path, value in defaults.items():
         if path != BATCH_SIZE and value is not None:
             block, _, name = path.rpartition(".")
-            written = fine_tune(**kind, **({block: {name: value}} if block else {name: value}))
+            others = {"path": "/data"} if block == "data" else {}
+            written = fine_tune(**kind, **({block: others | {name: value}} if block else {name: value}))
             assert written.resolve(2, defaults) == plain.resolve(2, defaults), path
 
 
