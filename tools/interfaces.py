@@ -34,7 +34,7 @@ from ciuic_api import records
 from ciuic_api.spec.fingerprint import build_fingerprint
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.training import compatibility
-from ciuic_api.training.defaults import DEFAULTS
+from ciuic_api.training.defaults import DEFAULTS, FORMER_DEFAULTS
 from ciuic_api.training.model import Preset
 from ciuic_api.training.spec import Training
 from ciuic_api.wire import messages
@@ -118,6 +118,7 @@ def describe_interfaces() -> Description:
         "compatibility": _list_explicit_keys(),
         "default": _list_defaults(),
         "fingerprint": _list_default_fingerprint(),
+        "former_default": iter(FORMER_DEFAULTS.items()),
         "key": _list_default_keys(),
         "manifest": _list_manifest_values(),
         "order": _list_order_values(),

@@ -91,6 +91,7 @@ def test_new_field_of_a_strict_format_must_be_absent_by_default() -> None:
         ("record.history.samples", None),
         ("disk.journal.run", None),
         ("value.agent.path", None),
+        ("value.former_default.data.overlongRecords", None),
     ],
 )
 def test_only_a_higher_number_of_its_own_format_allows_a_break(path, number):
