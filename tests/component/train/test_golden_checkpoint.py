@@ -11,6 +11,7 @@ import pytest
 
 from ciuic_agent.checkpoints import snapshots
 from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
 from tests.component.train.jobs import install_shards
@@ -61,7 +62,7 @@ def test_missing_data_cursor_fails_the_restore(context: ForkServerContext, tmp_p
     with job(context, tmp_path, training_spec()) as running:
         install_shards(running, CHECKPOINT, shards)
         attempt = running.start(3, restore=CHECKPOINT)
-        assert attempt.wait() == (1, 1), attempt.outputs()
+        assert attempt.wait() == (CONFIGURATION_EXIT_CODE,) * 2, attempt.outputs()
     assert "missing field `$.consumed_samples`" in attempt.output(0)
 
 
