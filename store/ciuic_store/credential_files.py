@@ -86,6 +86,8 @@ TOKEN_FORMATS = (
 """Each pattern begins with a literal, which makes its search many times faster."""
 MAX_SEARCH_BYTES = 1024**2
 KEY_SEARCH_BYTES = 1024
+OVERLAP_BYTES = 1024
+"""Each block of a long text is searched with this much of the one before it, so that no token is cut in two."""
 MIN_DISTINCT_CHARACTERS = 10
 """A token that ends in fewer different characters is a placeholder."""
 
@@ -118,6 +120,19 @@ def find_credential(path: Path, name: str) -> str | None:
         return None
     with path.open("rb") as file:
         return search_content(name, file.read(MAX_SEARCH_BYTES))
+
+
+def search_file(path: Path) -> str | None:
+    """Return the credential anywhere in a text file as a phrase, or None. Raises OSError."""
+    with path.open("rb") as file:
+        block = file.read(MAX_SEARCH_BYTES)
+        if (found := search_content(path.name, block)) or b"\0" in block:
+            return found
+        while more := file.read(MAX_SEARCH_BYTES):
+            block = block[-OVERLAP_BYTES:] + more
+            if token := find_token(block):
+                return token[0]
+    return None
 
 
 def search_content(name: str, content: bytes) -> str | None:

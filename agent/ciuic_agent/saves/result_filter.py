@@ -1,0 +1,58 @@
+"""Decides which files may be stored from a directory that is not the job's own, such as a working directory.
+
+Such a directory may be the home, so it also has tokens, caches and installed packages. Paths are absolute and resolved.
+All functions block.
+"""
+
+import os
+from collections.abc import Container
+from pathlib import Path
+
+import psutil
+
+from ciuic_agent.ranks.caches import list_own_caches
+from ciuic_agent.saves.disk import is_cache
+from ciuic_store import credential_files
+
+_TOOL_DIRECTORIES = ("__pycache__", "site-packages", "dist-packages", "node_modules")
+_TOOL_PREFIXES = ("torchinductor_", "torchelastic_", "pymp-")
+"""PyTorch and multiprocessing create these in the temporary directory."""
+_ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
+_CACHE_VARIABLES = (
+    "XDG_CACHE_HOME",
+    "HF_HOME",
+    "HF_HUB_CACHE",
+    "HF_DATASETS_CACHE",
+    "MODELSCOPE_CACHE",
+    "TORCH_HOME",
+    "TORCH_EXTENSIONS_DIR",
+    "TORCHINDUCTOR_CACHE_DIR",
+    "TRITON_CACHE_DIR",
+    "PIP_CACHE_DIR",
+)
+
+
+def list_foreign_paths() -> frozenset[str]:
+    """Return the mount points, and the caches that the environment names. Pass them to `is_skipped_directory`."""
+    mounts = (mount.mountpoint for mount in psutil.disk_partitions(all=True))
+    caches = (os.path.realpath(os.environ[name]) for name in _CACHE_VARIABLES if os.environ.get(name))
+    return frozenset((*mounts, *caches, *list_own_caches(os.environ)))
+
+
+def is_skipped_directory(path: str, foreign_paths: Container[str]) -> bool:
+    """Return whether a subdirectory is hidden, a cache, a Python environment or another mount."""
+    name = path.rpartition("/")[2]
+    if path in foreign_paths or name in _TOOL_DIRECTORIES or name.startswith((".", *_TOOL_PREFIXES)):
+        return True
+    marks = [mark for mark in (*_ENVIRONMENT_MARKS, "CACHEDIR.TAG") if os.path.lexists(f"{path}/{mark}")]
+    return any(mark in _ENVIRONMENT_MARKS for mark in marks) or is_cache(path, marks)
+
+
+def holds_credential(path: str) -> bool:
+    """Return whether a regular file or link has the name of a credential, or a token anywhere in its text.
+
+    Raises OSError.
+    """
+    if credential_files.has_credential_name(path.lstrip("/")):
+        return True
+    return not Path(path).is_symlink() and credential_files.search_file(Path(path)) is not None
