@@ -33,6 +33,8 @@ class GoldenRun:
     name: str
     saved_step: int
     last_step: int
+    last_loss: float | None = None
+    """The loss of the last step, when the commit itself has continued a copy of the fine-tune."""
 
     def __str__(self) -> str:
         return f"{self.commit}-{self.kind}"
@@ -47,15 +49,15 @@ class GoldenRun:
 
 
 RUNS = (
-    GoldenRun("1429caf1", "finetune", "model-8e7b8b", saved_step=2, last_step=144),
+    GoldenRun("1429caf1", "finetune", "model-8e7b8b", saved_step=2, last_step=144, last_loss=5.3499),
     GoldenRun("1429caf1", "adapter", "model-8c221d", saved_step=87, last_step=87),
-    GoldenRun("1429caf1", "job-file", "job-file", saved_step=3, last_step=114),
-    GoldenRun("1429caf1", "mixture", "mixture", saved_step=3, last_step=114),
+    GoldenRun("1429caf1", "job-file", "job-file", saved_step=3, last_step=114, last_loss=5.4129),
+    GoldenRun("1429caf1", "mixture", "mixture", saved_step=3, last_step=114, last_loss=5.4129),
     GoldenRun("1429caf1", "script", "script", saved_step=7, last_step=40),
-    GoldenRun("b5948e6b", "finetune", "model-9d84ea", saved_step=2, last_step=150),
+    GoldenRun("b5948e6b", "finetune", "model-9d84ea", saved_step=2, last_step=150, last_loss=5.3402),
     GoldenRun("b5948e6b", "adapter", "model-595134", saved_step=90, last_step=90),
-    GoldenRun("b5948e6b", "job-file", "job-file", saved_step=4, last_step=114),
-    GoldenRun("b5948e6b", "mixture", "mixture", saved_step=3, last_step=114),
+    GoldenRun("b5948e6b", "job-file", "job-file", saved_step=4, last_step=114, last_loss=5.4129),
+    GoldenRun("b5948e6b", "mixture", "mixture", saved_step=3, last_step=114, last_loss=5.4197),
     GoldenRun("b5948e6b", "script", "script", saved_step=7, last_step=40),
 )
 

@@ -56,6 +56,7 @@ LINUX_PATHS = (
     "tests/unit/store/snapshots/test_snapshot_verification.py",
     "tests/unit/store/test_chunks.py",
     "tests/unit/store/test_claims.py",
+    "tests/unit/store/test_golden_store.py",
     "tests/unit/store/test_hostile_store.py",
     "tests/unit/store/test_redaction.py",
     "tests/unit/store/test_required_ranks.py",
