@@ -37,10 +37,10 @@ from ciuic.hook.adapters.adapter import Adapter
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
 from ciuic.hook.saves.save_requests import Saver, save_requests
-from ciuic.ipc.checkpoint_directory import Scope
+from ciuic.ipc.checkpoint_directory import Scope, TrainingFacts
 from ciuic.protocol.phases import Phase
 
-__all__ = ["Adapter", "Phase", "Saver", "Scope", "checkpoints", "heartbeats", "save_requests", "wrap"]
+__all__ = ["Adapter", "Phase", "Saver", "Scope", "TrainingFacts", "checkpoints", "heartbeats", "save_requests", "wrap"]
 
 
 def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:

@@ -27,7 +27,7 @@ from pathlib import Path
 from ciuic.ipc import checkpoint_directory as records
 from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import get_attempt_dir
-from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
+from ciuic.ipc.checkpoint_directory import Briefing, TrainingFacts, TrainingStage
 from ciuic.ipc.files import read_json, write_json
 from ciuic.protocol.records import AutomaticResume
 from ciuic.protocol.variables import DIRECTORY_ENV
@@ -94,6 +94,7 @@ class NewStage:
         framework: str,
         directory: str | None,
         settings: Sequence[object],
+        facts: TrainingFacts | None,
         requested: object,
         has_generated_directory: bool,
     ) -> None:
@@ -110,7 +111,9 @@ class NewStage:
         # A restarted script may skip the folds that it has finished, so their order does not identify them.
         self._has_twin = bool(twins) or any(earlier.identity == f"{stem}-1" for earlier in briefing.stages)
 
-        self.stage = TrainingStage(f"{stem}-{len(twins)}", framework, directory, origin=_describe_origin(briefing))
+        self.stage = TrainingStage(
+            f"{stem}-{len(twins)}", framework, directory, origin=_describe_origin(briefing), facts=facts
+        )
         self.previous = previous = self._find_previous_stage(str(requested))
         """The stage of the restored checkpoint that this one continues, or None if it is a new one."""
         if previous is None:

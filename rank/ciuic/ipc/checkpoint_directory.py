@@ -41,6 +41,18 @@ class Scope(str, enum.Enum):
 
 
 @dataclass(frozen=True)
+class TrainingFacts:
+    """The model and the data of a training, which must be equal on all ranks. A value is empty if it is unknown."""
+
+    model_name: str = ""
+    """The name or path from which the model was loaded."""
+    model_shapes: str = ""
+    """A digest of the shapes of the parameters, never of their values."""
+    data_digest: str = ""
+    """A digest of the training data that does not depend on the order of its rows."""
+
+
+@dataclass(frozen=True)
 class TrainingStage:
     """One training loop of a script, such as the fine-tuning before a preference optimization."""
 
@@ -60,6 +72,8 @@ class TrainingStage:
     """The `Save.defect` of the checkpoint."""
     named_directory: str | None = None
     """The script's directory in this attempt, if the stage has returned to an earlier one. It may receive outputs."""
+    facts: TrainingFacts | None = None
+    """Tell this training from another one with the same identity."""
 
 
 @dataclass(frozen=True)

@@ -41,7 +41,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir
-from ciuic.ipc.checkpoint_directory import Scope
+from ciuic.ipc.checkpoint_directory import Scope, TrainingFacts
 
 from ..patching import after_fork, guarded
 from ..pending_files import pending_files
@@ -103,6 +103,7 @@ class CheckpointEvents:
         directory: PathLike | None,
         settings: Sequence[object] = (),
         *,
+        facts: TrainingFacts | None = None,
         requested: object = None,
         reports_saves: bool = True,
         has_generated_directory: bool = False,
@@ -121,6 +122,7 @@ class CheckpointEvents:
             directory: The directory that receives the loop's checkpoints and outputs, or None if it has none.
             settings: Values with a stable `repr` that tell this stage from others in the same script. Leave out the
                 total number of steps and the world size, which a user may change between attempts.
+            facts: The model and the data. A checkpoint that was saved with other facts is not resumed for the script.
             requested: The checkpoint that the script itself has asked for, if any.
             reports_saves: Pass False if the framework's save function was not found. The directory is then mirrored.
             has_generated_directory: Pass True if the framework gives the directory a new name after each start.
@@ -151,7 +153,7 @@ class CheckpointEvents:
         if is_trial:
             framework += TRIAL_SUFFIX
 
-        new = NewStage(self.record.briefing, framework, resolved, settings, requested, has_generated_directory)
+        new = NewStage(self.record.briefing, framework, resolved, settings, facts, requested, has_generated_directory)
         checkpoint = self.resume.choose_checkpoint(
             new, is_trial=is_trial, has_whole_state=has_whole_state, obstacle=obstacle
         )
