@@ -17,6 +17,7 @@ from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
 from ciuic_agent.ranks.unprotected_saves import UnprotectedSaves
 from ciuic_agent.saves.coordinator import SILENCE_SECONDS, Assignment, Coordinator, Orders, Proposal, WatcherEndpoint
+from ciuic_agent.saves.databases import BACKUP_PAUSE_FACTOR, BACKUP_SECONDS
 from ciuic_agent.saves.disk import MAX_FILES, is_awaited
 from ciuic_agent.saves.plan import RangeServer
 from ciuic_agent.saves.processes import ProcessObserver
@@ -188,6 +189,8 @@ class Attempt:
                 self._coordinating.start()
             if self._loaded is not None and (self._loaded.is_reported or self._loaded.part.observed_step):
                 Worker("next batches", self._read_next_batches).start()
+            if self._config.store is not None:
+                Worker("databases", self._back_up_databases).start()
             if self.ranges is not None:
                 Worker("restored files", lambda: self._serve_ranges(directory)).start()
             if self.restore.deferred:
@@ -362,6 +365,14 @@ class Attempt:
             self._coordinating.sleep(self._round_seconds + (REQUEST_POLL_SECONDS if is_awaited else POLL_SECONDS[0]))
         self._answered_at = math.inf
 
+    def _back_up_databases(self) -> None:
+        """Keep the backups current while the ranks run. A volume that pods share outlives them, and needs none."""
+        while self.watcher.ending is None:
+            started_at = time.monotonic()
+            if len(self.watcher.members) == 1:
+                self.watcher.backups.refresh()
+            time.sleep(max(BACKUP_SECONDS, BACKUP_PAUSE_FACTOR * (time.monotonic() - started_at)))
+
     def _read_next_batches(self) -> None:
         """This has its own thread, because a restart must not wait for the store."""
         assert self._resume is not None and self._loaded is not None
@@ -514,7 +525,7 @@ class Attempt:
             omits_arguments = bool(config.resume_args) and not newest.has_resume_args
             if omits_arguments or needs_declared_save(config.command):
                 findings.append(UNDECLARED_SAVE)
-        if unstored := watcher.tracker.list_unstored():
+        if unstored := watcher.backups.drop_protected(watcher.tracker.list_unstored()):
             cause = f"A lost node would lose the changes to {name_files(unstored)}, which the script keeps open."
             findings.append(Finding(cause, "Close such files regularly, use a volume, or set checkpoint.exclude."))
         if self._disk.unreadable:

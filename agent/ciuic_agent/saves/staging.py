@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 
 from ciuic.protocol.records import CheckpointId
-from ciuic_agent.saves.disk import Disk, copy_file, read_record
+from ciuic_agent.saves.disk import Disk, copy_file, move_file, read_record
 from ciuic_agent.saves.rules import list_numbers
 from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, FileVersion, LocalPart, read_version
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
@@ -56,6 +56,8 @@ class StagingArea:
         self._next: CheckpointPart | None = None
         self._held: dict[str, Path] = {}
         """The links and copies by `identify_file`."""
+        self._backups: Set[str] = frozenset()
+        """Those of them that are backups of open databases, and are needed even if no part has them."""
 
     def load(self) -> None:
         """Take over the parts that this slot's previous pod has left on the volume."""
@@ -169,6 +171,24 @@ class StagingArea:
         with suppress(OSError):
             held.unlink()
 
+    def has_room(self, copy_bytes: int) -> bool:
+        """Return whether a copy leaves the script enough space for its saves, or for as much as is copied."""
+        save_bytes = _count_saved_bytes(self.parts[max(self.parts)].part) if self.parts else 0
+        return self._disk.has_room(copy_bytes, max(save_bytes, copy_bytes))
+
+    def add_backup(self, path: str, entry: FileEntry, backup: Path) -> None:
+        """Take over a file that is read in place of this version of a database."""
+        held = self._disk.get_own_dir(path) / "held" / f"{identify_file(path, entry)}.copy"
+        move_file(backup, held)
+        self._held[held.stem] = held
+        self._backups = {*self._backups, held.stem}
+
+    def keep_backups(self, keys: Set[str]) -> None:
+        """Delete the other backups, unless a part needs them."""
+        if keys != self._backups:
+            self._backups = keys
+            self._release_unneeded()
+
     def add(self, part: CheckpointPart, *, is_stored: bool = False) -> None:
         """Offer a part for uploads and restores, once all pods have theirs."""
         self._disk.write_record(f"{part.checkpoint}.part.json", msgspec.json.encode(part))
@@ -207,7 +227,7 @@ class StagingArea:
         parts = [self.parts[checkpoint].part for checkpoint in needed]
         if self._next is not None:
             parts.append(self._next)
-        self.release(self._held.keys() - {key for part in parts for key in _list_keys(part)})
+        self.release(self._held.keys() - self._backups - {key for part in parts for key in _list_keys(part)})
 
     def _list_newest(self) -> list[CheckpointId]:
         """Return the newest part, and the one before it if the job may have to fall back to that."""

@@ -4,7 +4,7 @@ Sizes and times only detect that a file has changed. What happens to it depends 
 
 - A *log*, such as `train.log`, grows by appending. It is stored up to its length, and never makes a checkpoint.
 - A file that is *in use*, such as `study.db`, stays open across steps and changes in place. It is stored only once it
-  is closed, or its process has ended.
+  is closed, or its process has ended. Until then, `databases.py` has a backup in place of a SQLite database.
 - A *volatile* file, such as `progress.json`, is rewritten in every step or quiet period. It is stored as it is found.
 - A *lock file*, such as `train.pid`, is stored only once the last process has ended.
 - Any other file is a *change*, which the next checkpoint waits for.

@@ -22,6 +22,7 @@ from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.saves import file_policy, ownership, rules
 from ciuic_agent.saves.confinement import PathSigner
 from ciuic_agent.saves.coordinator import Assignment, Orders, Proposal
+from ciuic_agent.saves.databases import DatabaseBackups
 from ciuic_agent.saves.directories import remove_empty_directories
 from ciuic_agent.saves.disk import Disk, find_largest_directory, is_awaited
 from ciuic_agent.saves.file_policy import Evidence
@@ -97,6 +98,7 @@ class Watcher:
         self._declarations = Declarations(config.checkpoint_pattern, config.completion_marker, disk.journal.roots)
         owned = (disk.owned | known.keys()) - disk.journal.copies.keys()
         self.tracker = Tracker(self._declarations, disk.list_files(), owned, known)
+        self.backups = DatabaseBackups(disk, staging, self.tracker)
         self._first_modes = disk.modes
         ownership.continue_records(disk, self.tracker)
         self.tracker.unfetched = disk.journal.unfetched
@@ -421,6 +423,8 @@ class Watcher:
             saved = self.tracker.select_save(paths)
             matches = {name for match in self._list_matches() for name in match.names}
             files, unfinished = self.tracker.describe_files(saved, proposal.checkpoint.step, matches)
+            files = self.backups.substitute(files)
+            saved &= files.keys()
             stages = self._assign_to_stage(proposal)
             kept = [*map(disk.expand, save.kept), *filter(None, (stage.checkpoint for stage in stages.values()))]
             if save.may_be_torn:  # A script that rejects this save must find the one before it in every pod.
@@ -682,6 +686,8 @@ class Watcher:
             files = self._list_final_files() if is_final else self.tracker.describe_update()
             if files is None or not disk.base:
                 return None
+            if not is_final:
+                files = self.backups.substitute(files)
             self.tracker.previous = files
             base = self._describe_empty_part()
             if self.newest is not None:
