@@ -12,6 +12,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -48,9 +49,15 @@ class _Command:
     is_piped: bool = False
     """Whether its output goes into a pipe, whose last command gives the result."""
     is_chained: bool = False
-    """Whether `&&`, `||` or `&` follows its pipeline, so that `set -e` does not apply."""
+    """Whether `&&`, `||` or `&` follows its pipeline, or it is a condition or negated. `set -e` does not apply then."""
+    is_conditional: bool = False
+    """Whether it is in a block or follows `&&` or `||`, so that the shell may skip it or run it in a subshell."""
     is_followed: bool = False
     """Whether a later line of the script runs after it."""
+
+    @property
+    def is_last(self) -> bool:
+        return not (self.is_followed or self.is_chained or self.is_repeated)
 
     @property
     def is_exit(self) -> bool:
@@ -72,6 +79,7 @@ def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Com
     commands: list[_Command] = []
     words: list[str] = []
     list_start = previous_start = pipeline_start = branch_start = 0
+    is_negated = False
     checked: list[range] = []  # The commands before each `||`. Those after them handle their failure.
     for token in tokens:
         if token == "{" and len(words) == 2 and words[0] == "function":
@@ -79,6 +87,7 @@ def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Com
             words = []
             continue
         is_keyword = not words and token in (*_BLOCK_ENDS, *_LIST_ENDS, "then", "!")
+        is_negated |= is_keyword and token == "!"
         if not is_keyword and token not in ("||", "&&", "|", "|&", ";", "&", "\n", "(", ")"):
             words.append(re.sub(r"""['"\\]""", "", token))
             continue
@@ -86,19 +95,25 @@ def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Com
             _mark(commands, range(max(branch_start, previous_start), list_start), is_followed=True)
         if words and len(commands) < MAX_COMMANDS:
             commands += functions.get(words[0], [_Command(tuple(words))])
+            if pipeline_start > list_start:
+                _mark(commands, range(pipeline_start, len(commands)), is_conditional=True)
         words = []
         if token in ("|", "|&"):
             _mark(commands, range(pipeline_start, len(commands)), is_piped=True)
-        elif token in ("&&", "||", "&"):
+        elif token in ("&&", "||", "&") or (is_negated and token in _LIST_ENDS):
             _mark(commands, range(pipeline_start, len(commands)), is_chained=True)
+        if token in ("then", "do"):
+            _mark(commands, range(branch_start, len(commands)), is_chained=True)
         if token in ("&&", "||", *_LIST_ENDS):
             pipeline_start = len(commands)
+            is_negated = False
         if token in ("else", "elif"):
             branch_start = len(commands)
         if token in _BLOCK_ENDS:
             block = _parse_block(tokens, _BLOCK_ENDS[token], functions)
+            _mark(block, range(len(block)), is_conditional=True)
             if _BLOCK_ENDS[token] == "done":
-                block = [replace(item, is_repeated=True) for item in block]
+                _mark(block, range(len(block)), is_repeated=True)
             commands += block
         elif token == "||":
             checked.append(range(list_start, len(commands)))
@@ -163,32 +178,43 @@ def is_tolerated(script: str, arguments: list[str]) -> bool:
 def find_shell_effect(scripts: Mapping[str, list[str]]) -> ShellEffect:
     """Return what the scripts above a process do with its failure. Each has the arguments of the child that it runs."""
     is_passed_on = is_last = True
+    is_piped = False
     for script, arguments in scripts.items():
         commands = _parse_script(script + "\n")
         lengths = [_measure_match(command, arguments) for command in commands]
-        if max(lengths, default=-1) < 0:
+        longest = max(lengths, default=-1)
+        if longest < 0:
             return ShellEffect.MAY_HIDE
-        index = lengths.index(max(lengths))
-        command = commands[index]
-        is_passed_on &= _passes_failure_on(command, commands[:index], commands[index + 1 :], script)
-        is_last &= not (command.is_followed or command.is_chained or command.is_repeated or command.is_tolerated)
+        for index in (index for index, length in enumerate(lengths) if length == longest):
+            is_passed_on &= _passes_failure_on(commands, index)
+            is_last &= commands[index].is_last
+            is_piped |= commands[index].is_piped
     if is_passed_on:
         return ShellEffect.PASSES_ON
-    return ShellEffect.ONLY_PIPE_HIDES if is_last else ShellEffect.MAY_HIDE
+    return ShellEffect.ONLY_PIPE_HIDES if is_last and is_piped else ShellEffect.MAY_HIDE
 
 
-def _passes_failure_on(command: _Command, earlier: list[_Command], later: list[_Command], script: str) -> bool:
-    """Return whether a script exits with an error if one of its commands fails."""
-    settings = [" ".join(other.words) for other in earlier if other.words[0] == "set"]
-    options = " ".join([*settings, *re.findall(r"\A#!.*", script)])
-    later_words = " ".join(word for other in later for word in other.words)
-    if "PIPESTATUS" in later_words:
-        return True
-    if command.is_tolerated or (command.is_piped and "pipefail" not in options):
+def _passes_failure_on(commands: list[_Command], index: int) -> bool:
+    """Return whether a script is sure to fail with one of its commands, because that is the last or `set -e` applies.
+
+    Any other handling, such as `exit $code` or a trap, depends on values that only the running shell has.
+    """
+    command = commands[index]
+    earlier = commands if command.is_repeated else commands[:index]
+    has_trap = any(other.words[0] == "trap" and {"EXIT", "ERR", "0"} & set(other.words) for other in earlier)
+    if has_trap or command.is_chained or (command.is_piped and not _is_option_set(earlier, "o pipefail")):
         return False
-    exits_on_error = bool(re.search(r" -[a-z]*e|-o errexit", options)) and not command.is_chained
-    is_final = command.words[0] == "exec" or not (command.is_followed or command.is_repeated)
-    return exits_on_error or is_final or "$?" in later_words or any(other.is_exit for other in later)
+    return command.is_last or _is_option_set(earlier, "e[a-zA-Z]*|o errexit")
+
+
+def _is_option_set(commands: list[_Command], option: str) -> bool:
+    """Return whether an option of `set` is sure to be on after some commands. `option` matches it after `-` or `+`."""
+    is_set = False
+    for command in commands:
+        text = " ".join(command.words).partition(" -- ")[0]
+        for match in re.finditer(rf" ([-+])[a-zA-Z]*(?:{option})\b", text) if command.words[0] == "set" else ():
+            is_set = match[1] == "-" and (is_set or not command.is_conditional)
+    return is_set
 
 
 @functools.cache
@@ -214,7 +240,9 @@ def _list_scripts() -> dict[str, list[str]]:
         if procfs.read_executable_name(pid) not in _SHELLS:
             child = arguments
         elif text := _read_script(pid, arguments):  # A subshell has its parent's script, or has closed it.
-            scripts.setdefault(text, child)
+            # A first line such as `#!/bin/bash -e` counts only if the shell has got its options.
+            options = takewhile(lambda word: re.fullmatch(r"[-+]\w+|pipefail|errexit", word), arguments[1:])
+            scripts.setdefault(f"set {' '.join(options)}\n{text}", child)
             child = arguments
     return scripts
 

@@ -218,4 +218,4 @@ class ShellEffect(enum.IntEnum):
     ONLY_PIPE_HIDES = 1
     """They end with the process, but a pipe such as `| tee` replaces its exit code."""
     MAY_HIDE = 2
-    """They handle the failure, or run further lines."""
+    """They handle the failure, or run further lines without `set -e`."""

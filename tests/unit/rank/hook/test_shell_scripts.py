@@ -1,5 +1,7 @@
 """Tests what the startup hook concludes from the text of a shell script."""
 
+import subprocess
+
 import pytest
 
 import ciuic.hook.adapters  # noqa: F401 - the adapters declare their frameworks
@@ -89,13 +91,10 @@ def test_several_programs_are_recognized(script: str, expected: bool, monkeypatc
 PASSING = [
     "cd src\nRUN",
     "set -ex\nRUN\necho done",
-    "#!/bin/bash -e\nRUN\necho done",
     "set -euo pipefail\nRUN | tee log\necho done",
-    "RUN && echo done",
-    "exec RUN\necho never",
-    "RUN || exit 1\necho done",
-    "RUN\ncode=$?\nrm lock\nexit $code",
-    "RUN | tee log\nexit ${PIPESTATUS[0]}",
+    "set +e\nset -o errexit\ncd . && RUN\necho done",
+    "set -e\nfor seed in 1 2; do RUN; done\necho done",
+    "set -e\nif ! true; then echo no; fi\nRUN\necho done",
     "if [ $N = 1 ]; then\n  RUN\nelse\n  torchrun other.py\nfi\n",
 ]
 ONLY_PIPED = [
@@ -106,6 +105,24 @@ ONLY_PIPED = [
     "if [ $N = 1 ]; then\n  RUN | tee log\nelse\n  torchrun other.py | tee log\nfi",
 ]
 HIDING = [
+    'RUN\necho "exit code $?"',
+    "RUN\nif false; then exit 1; fi",
+    "RUN\nsleep 5 &\nkill $!",
+    "RUN | tee log\necho ${PIPESTATUS[0]}",
+    "#!/bin/bash -e\nRUN\necho done",
+    "set -e\nset +e\nRUN\necho done",
+    "set -e\nset +o errexit\nRUN\necho done",
+    "set -eo pipefail\nset +o pipefail\nRUN | tee log\necho done",
+    "set -- -e\nRUN\necho done",
+    "(set -e)\nRUN\necho done",
+    "false && set -e\nRUN\necho done",
+    "if false; then set -e; fi\nRUN\necho done",
+    "set -e\nif RUN; then exit 1; fi",
+    "set -e\nwhile RUN; do exit 1; done",
+    "set -e\nRUN && echo done\necho end",
+    "set -e\ntrap 'exit 0' EXIT\nRUN",
+    "! RUN",
+    "(exec RUN)\necho done",
     "RUN\necho done",
     "set -e\nRUN | tee log\nrm -r out",
     "RUN | tee log && ./upload.sh",
@@ -127,6 +144,12 @@ HIDING = [
 )
 def test_effect_of_a_script_on_a_failure(script: str, effect: ShellEffect) -> None:
     assert shell_scripts.find_shell_effect({script.replace("RUN", "torchrun train.py --lr 0.1"): PROCESS}) is effect
+
+
+@pytest.mark.parametrize("script", PASSING)
+def test_bash_fails_where_that_is_promised(script: str, tmp_path) -> None:
+    text = "torchrun() { return 7; }\nN=1\n" + script.replace("RUN", "torchrun")
+    assert subprocess.run(["bash", "-c", text], cwd=tmp_path, capture_output=True, check=False).returncode == 7
 
 
 def test_line_after_a_piped_inner_script_may_have_run() -> None:
