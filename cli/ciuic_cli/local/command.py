@@ -59,6 +59,7 @@ class ForegroundCommand:
         """The last line about protection."""
         self._is_protection_final = False
         self._has_explained_end = False
+        self._unresumed_attempt: int | None = None
 
     def _attach(self) -> Attachment:
         for target in (2,) if os.path.sameopenfile(1, 2) else (1, 2):
@@ -85,6 +86,7 @@ class ForegroundCommand:
                 self._show_log()
                 self._show_protection()
                 self._show_failures()
+                self._show_missing_resume()
                 self._show_changes()
         finally:
             self._runner.stop()
@@ -96,6 +98,7 @@ class ForegroundCommand:
         for relay in self._relays:
             relay.close()
         self._show_log()
+        self._show_missing_resume()
         self._show_failures()
         self._runner.raise_obstacle()
         self._report_end()
@@ -140,6 +143,11 @@ class ForegroundCommand:
         if line != self._protection:
             self._protection = line
             self._say(line)
+
+    def _show_missing_resume(self) -> None:
+        if (attempt := self._runner.unresumed_attempt) != self._unresumed_attempt:
+            self._unresumed_attempt = attempt
+            self._say(messages.describe_missing_resume(self._runner.job))
 
     def _show_failures(self) -> None:
         while not self._runner.failures.empty():

@@ -82,6 +82,17 @@ def describe_protection(job: Job, use: CheckpointUse, shell_effect: ShellEffect 
     return "Protected from the first checkpoint on, if the command loads it when it starts again."
 
 
+def describe_missing_resume(job: Job) -> str:
+    """Return the line for a restart that trains without having loaded a save, if it has got --resume-args."""
+    if find_protection(job, CheckpointUse()) is not Protection.RESUME_ARGS:
+        return ""
+    return (
+        f"warning: with {_join_resume_args(job)}, the command has loaded none of its earlier saves with torch.load."
+        " Unless it reads them in another way, it trains from the beginning and may overwrite them. Check"
+        " --resume-args."
+    )
+
+
 def _join_resume_args(job: Job) -> str:
     assert job.spec.checkpoint is not None
     return shlex.join(job.spec.checkpoint.resume_args or ())

@@ -113,6 +113,8 @@ class Runner:
         self.planning = threading.Lock()
         """Another thread holds this to keep the runner from deciding anything."""
         self.trained_attempt: int | None = None
+        self.unresumed_attempt: int | None = None
+        """The last attempt that has taken a step without having loaded any of the command's earlier saves."""
         program = Path(next(iter(get_command(run.body["spec"])), ""))
         is_script = program.name in SHELLS or program.suffix == ".sh"
         # Only the startup hook can read a script, and a script that sets PYTHONPATH may keep it from loading.
@@ -311,8 +313,19 @@ class Runner:
             self.shell_effect = self._read_shell_effect()
             if has_attempt_trained(world, command):
                 self.trained_attempt = attempt
+        if world.has_attempt_stepped and self._has_ignored_saves():
+            self.unresumed_attempt = attempt
         command = replace(command, trained_attempt=self.trained_attempt, shell_effect=self.shell_effect)
         return replace(world, local_command=command)
+
+    def _has_ignored_saves(self) -> bool:
+        """Return whether an earlier attempt has saved unwatched files, and this one has loaded none of them."""
+        state = self.read_command_state()
+        if state.attempt != self.job.status.attempt or not state.attempt_dir or self.checkpoint_use.adapter:
+            return False
+        directory = Path(state.attempt_dir)
+        has_earlier_save = Fact.FIRST_UNWATCHED_SAVE.read(directory.parent) not in ("", directory.name)
+        return has_earlier_save and not Fact.LOADED_UNWATCHED_SAVE.read(directory)
 
     def _read_shell_effect(self) -> ShellEffect:
         """Return what the scripts do if the running training fails, or the last result if none is running."""

@@ -148,6 +148,16 @@ def test_loop_that_gets_further_with_its_own_saves_resets_the_limit(tmp_path: Pa
     (tmp_path / "train.py").write_text(LEAKS)
     result = call(tmp_path, *RUN, "--max-restarts=1", "--resume-args=--resume", "--", "python", "train.py")
     assert result.returncode == 0 and "completed after 2 restarts" in result.stdout
+    assert "from the beginning" not in result.stdout
+
+
+def test_restart_that_loads_no_earlier_save_says_so(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(IGNORES_ITS_SAVE)
+    with start_run(tmp_path, "--resume-args=--resume", "--", "python", "train.py") as run:
+        run.wait_until(lambda job: (job.step or 0) > 5)
+        assert "from the beginning" not in run.output
+        os.kill(int((tmp_path / "pid").read_text()), signal.SIGKILL)
+        run.wait_until(lambda job: "it trains from the beginning" in run.output)
 
 
 def test_script_that_ignores_its_declared_checkpoint_cannot_overwrite_it(tmp_path: Path) -> None:
