@@ -8,6 +8,6 @@ It runs in the user's interpreter, so it supports Python 3.9 and imports only th
   declarations through `frameworks`.
 - Progress: `heartbeats` receives the steps. `activity` and `divergence` find hangs and NaN values.
 - Checkpoints: the package `checkpoints` receives the saves and loads, with the help of `training_stages`,
-  `state_digest` and `pending_files`. The package `saves` makes a script save on request.
+  `training_facts`, `state_digest` and `pending_files`. The package `saves` makes a script save on request.
 - Warm restarts: the package `forks`.
 """

@@ -19,6 +19,7 @@ import math
 import os
 import re
 import sys
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta
@@ -29,14 +30,18 @@ from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.protocol.phases import Phase
 
 from ..checkpoints import checkpoints
+from ..data_digest import compute_data_digest
 from ..heartbeats import heartbeats
 from ..patching import after_call, before_call, get_argument, guarded, replace_argument, wrap
 from ..pending_files import pending_files
 from ..saves.save_hooks import find_user_code, list_methods, list_state_hooks
 from ..saves.save_requests import Saver, save_requests
+from ..training_facts import agree_on_training
 from ..training_stages import CauseAndRemedy
 from . import deepspeed, remote_files, saving
 from .adapter import BuiltInAdapter
+from .trainer_loss import TrainerLoss
+from .weight_copies import holds_weights
 
 NAME = "Hugging Face Trainer"
 STATE_FILE = "trainer_state.json"
@@ -63,6 +68,8 @@ _SAVE_METHODS = (
     "_rotate_checkpoints",
     "store_flos",
 )
+_REFERENCE_COLUMN = re.compile(r"ref(erence)?_\w*logps")
+"""TRL computes these columns with the model at each start, so their last digits depend on the hardware."""
 _ENDED_EARLY = (
     "An epoch ended earlier than the Trainer expected, so a resume cannot find its position in the data.",
     "Use a dataset with a length, or a stream that lasts for max_steps.",
@@ -123,14 +130,18 @@ class _Session:
         if self.reports_saves:
             self.watch_saves(type(trainer))
         arguments = trainer.args
-        holder = _find_callback_with_model(trainer, with_libraries=False)
-        # With several ranks, only some may have that callback, and all must resume alike.
-        lacks_state = holder is not None and arguments.world_size == 1
+        facts, lacks_state = agree_on_training(
+            trainer.model,
+            lambda: _read_data_digest(trainer),
+            arguments.world_size,
+            lacks_state=_find_callback_with_model(trainer, with_libraries=False) is not None,
+        )
         obstacle = _find_load_obstacle()
         checkpoint = checkpoints.begin_stage(
             NAME,
             arguments.output_dir,
             _list_settings(trainer),
+            facts=facts,
             requested=requested,
             reports_saves=self.reports_saves and arguments.save_strategy != "no",
             is_trial=trial is not None,
@@ -175,6 +186,16 @@ class _Session:
             wrap(trainer_class, "_load_optimizer_and_scheduler", _load_optimizer)
             wrap(trainer_class, "training_step", self._run_batch)
 
+    def follow_loss(self, owner: object, method: str, run: Callable[[TrainerLoss, Callable[[], Any]], Any]) -> None:
+        """Pass the calls of a method of the Trainer to a method of the running loop's `TrainerLoss`."""
+
+        def around(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if self._loop is None or self._loop.trainer is not trainer:
+                return original(trainer, *args, **kwargs)
+            return run(self._loop.loss, lambda: original(trainer, *args, **kwargs))
+
+        wrap(owner, method, around)
+
     def _run_batch(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         checkpoints.consume_batch(get_argument(args, kwargs, 2, "inputs"))
         loss = original(*args, **kwargs)
@@ -192,10 +213,12 @@ class _Session:
     def _conclude_step(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         if self._loop is None or self._loop.trainer is not trainer:
             return original(trainer, *args, **kwargs)
+        self._loop.loss.follow(get_argument(args, kwargs, 0, "tr_loss"))
         return self._loop.conclude_step(lambda: original(trainer, *args, **kwargs))
 
     def _save_checkpoint(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Wrap the Trainer's own save, and report its beginning. `call_event` reports its end after `on_save`."""
+        _warn_about_second_model(trainer)  # A callback may create its copy of the weights at any step.
         if self._is_saving:  # An override calls its base class, or this is an automatic save.
             return original(trainer, *args, **kwargs)
         path = _find_save_path(trainer, get_argument(args, kwargs, 1, "trial"))
@@ -279,6 +302,7 @@ class _Loop:
 
     def __init__(self, trainer: Any, trial: object, session: _Session) -> None:
         self.trainer = trainer
+        self.loss = TrainerLoss(trainer)
         self._trial = trial
         self._session = session
         self._is_offered = False
@@ -299,6 +323,7 @@ class _Loop:
             if self._session.is_resumed:
                 self.was_finished = 0 < state.max_steps <= state.global_step
                 self._restore_callbacks()
+            self.loss.begin(checkpoints.resume.injected)
             self._offer()
             checkpoints.verification.state.check_load(self.trainer.optimizer)
         elif event == "on_epoch_begin":  # A callback may have created its model in `on_train_begin`.
@@ -592,6 +617,7 @@ def _has_whole_state(checkpoint: Path) -> bool:
 
 def _warn_about_second_model(trainer: Any) -> None:
     if holder := _find_callback_with_model(trainer, with_libraries=True):
+        checkpoints.stages.add_mark(_to_holder_mark(holder))
         checkpoints.warn(
             f"The callback {holder} uses a second model in each step, which the Trainer's checkpoints do not contain.",
             "If it changes that model, as with an average of the weights or sync_ref_model, a resume loses the changes."
@@ -600,11 +626,14 @@ def _warn_about_second_model(trainer: Any) -> None:
         )
 
 
+def _to_holder_mark(callback_name: str) -> str:
+    """Return the mark that tells a later attempt about a model which a callback creates only while it trains."""
+    return f"second-model/{zlib.crc32(callback_name.encode())}"
+
+
 @guarded
 def _find_callback_with_model(trainer: Any, *, with_libraries: bool) -> str | None:
     """Return the name of a callback that works with another model in each step, and saves nothing."""
-    module_class = sys.modules["torch"].nn.Module
-    trained = set(map(id, trainer.model.parameters()))
     for callback in trainer.callback_handler.callbacks:
         if find_user_code(list_methods([callback], "on_save", "state")):
             continue
@@ -613,11 +642,25 @@ def _find_callback_with_model(trainer: Any, *, with_libraries: bool) -> str | No
                 continue  # Every callback inherits these methods.
             if not with_libraries and not find_user_code([method]):
                 continue
-            variables = inspect.getclosurevars(method)
-            for value in (*vars(callback).values(), *variables.globals.values(), *variables.nonlocals.values()):
-                if isinstance(value, module_class) and not trained.issuperset(map(id, value.parameters())):
-                    return type(callback).__name__
+            name = type(callback).__name__
+            is_marked = _to_holder_mark(name) in checkpoints.record.briefing.marks
+            if is_marked or holds_weights(callback, method, trainer.model):
+                return name
     return None
+
+
+def _read_data_digest(trainer: Any) -> str:
+    """Return the digest of the training data, without the columns that the Trainer removes."""
+    kept = None
+    has_stock_loader = type(trainer).get_train_dataloader.__module__ == "transformers.trainer"
+    if trainer.args.remove_unused_columns and has_stock_loader:
+        with saving.replacing(trainer, _signature_columns=trainer._signature_columns):
+            trainer._set_signature_columns_if_needed()
+            kept = trainer._signature_columns
+    return compute_data_digest(
+        trainer.train_dataset,
+        is_used=lambda column: (kept is None or column in kept) and not _REFERENCE_COLUMN.fullmatch(column),
+    )
 
 
 def _list_settings(trainer: Any) -> list[object]:
@@ -668,6 +711,8 @@ def _attach(module: Any) -> None:
     session.reports_saves = checkpoints.findings.require(NAME, trainer, "_save_checkpoint") and has_events
     wrap(trainer, "train", session.train)
     wrap(trainer, "get_batch_samples", session.get_batch_samples)
+    session.follow_loss(trainer, "_save_rng_state", TrainerLoss.save_with)
+    session.follow_loss(trainer, "_finalize_training", TrainerLoss.finalize_with)
     wrap(module, "skip_first_batches", session.skip_first_batches)
     wrap(handler, "call_event", session.call_event)
     if session.reports_saves:

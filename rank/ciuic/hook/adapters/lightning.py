@@ -27,10 +27,12 @@ from ciuic.ipc.checkpoint_directory import Scope, mask_timestamps
 from ciuic.protocol.phases import Phase
 
 from ..checkpoints import checkpoints
+from ..data_digest import compute_data_digest, is_dataset
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, log, passing_errors, replace_argument, wrap
-from ..saves.save_hooks import list_methods, list_state_hooks
+from ..saves.save_hooks import find_user_code, list_methods, list_state_hooks
 from ..saves.save_requests import Saver, save_requests
+from ..training_facts import agree_on_training
 from ..training_stages import CauseAndRemedy
 from . import deepspeed, pytorch, saving
 from .adapter import BuiltInAdapter
@@ -147,6 +149,7 @@ class _Session:
             NAME,
             None if callback is None else callback.dirpath,
             [type(model).__name__, [parameter.requires_grad for parameter in model.parameters()]],
+            facts=agree_on_training(model, lambda: _read_data_digest(trainer), trainer.world_size).facts,
             requested=requested,
             reports_saves=self.reports_saves and callback is not None,
             has_generated_directory=id(callback) in self._with_generated_directory,
@@ -470,6 +473,24 @@ class _Loop:
         metrics = {name: value.to(self.trainer.strategy.root_device) for name, value in position["metrics"].items()}
         self.trainer._logger_connector._callback_metrics.update(metrics)
         saving.restore_random_state(position["random"])
+
+
+def _read_data_digest(trainer: Any) -> str:
+    """Return the digest of the loaders that `fit` was given, or of the datasets that `train_dataloader` names.
+
+    Lightning calls that method only after the restore, and a call of ours could draw random numbers.
+    """
+    source = trainer.fit_loop._data_source
+    data = source.instance
+    if source.is_module():
+        if find_user_code(list_methods([trainer.datamodule], "load_state_dict")):
+            return ""  # The checkpoint may bring back the split.
+        names = inspect.unwrap(getattr(data, source.name)).__code__.co_names
+        data = [value for name, value in sorted(vars(data).items()) if name in names]
+        data = [value.get("train") if isinstance(value, dict) else value for value in data]
+    elif isinstance(data, dict):
+        data = list(data.values())
+    return compute_data_digest(*filter(is_dataset, data if isinstance(data, (list, tuple)) else [data]))
 
 
 def _find_wrapped_sampler(trainer: Any) -> Any:

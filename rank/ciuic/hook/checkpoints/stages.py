@@ -112,6 +112,12 @@ class Stages:
             if self.is_running and restored.checkpoint == path and restored.identity != self.identity:
                 training_stages.get_replaced_marker(restored).touch()
 
+    @guarded
+    def add_mark(self, mark: str) -> None:
+        """Report an observation of an adapter, which later attempts find among the marks of their briefing."""
+        if self._record.is_enabled and mark not in self._record.observations.marks:
+            self._record.update(marks=self._add_marks(mark))
+
     def mark_abandoned(self, stage: TrainingStage) -> None:
         """Report that another training has taken the place of a restored stage."""
         self._record.update(marks=self._add_marks(f"abandoned/{stage.identity}"))

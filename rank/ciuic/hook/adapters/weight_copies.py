@@ -1,0 +1,89 @@
+"""Finds a second set of weights, such as a moving average, among the variables of a callback.
+
+A framework's checkpoint lacks those weights, so a resume would lose them. They are either a module with parameters of
+its own, or tensors in the shapes of the trained parameters.
+"""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+import math
+import sys
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from ..training_facts import read_shape
+
+MIN_COPIED_FRACTION = 0.5
+"""An average may leave out some of the trained parameters."""
+MAX_DEPTH = 4
+MAX_ITEMS = 20_000
+"""The most objects that are searched in one variable, which may also be a dataset."""
+_FRAMEWORKS = ("torch", "transformers", "accelerate", "deepspeed", "lightning", "pytorch_lightning")
+"""Their objects lead to the optimizer's state, which has the shapes of the weights too."""
+
+
+def holds_weights(callback: object, method: Any, model: Any) -> bool:
+    """Return whether a method of a callback can reach other weights than those of the trained model."""
+    closure = inspect.getclosurevars(method)
+    variables = [*vars(callback).values(), *closure.globals.values(), *closure.nonlocals.values()]
+    module_class = sys.modules["torch"].nn.Module
+    trained = set(map(id, model.parameters()))
+    if any(
+        isinstance(value, module_class) and not trained.issuperset(map(id, value.parameters())) for value in variables
+    ):
+        return True
+    return _has_copy((tensor for value in variables for tensor in _find_tensors(value)), model)
+
+
+def _has_copy(tensors: Iterable[Any], model: Any) -> bool:
+    others = {_locate(tensor): read_shape(tensor) for tensor in tensors}
+    if not others:
+        return False
+    for parameter in model.parameters():  # A `state_dict` shares the memory of the parameters.
+        others.pop(_locate(parameter), None)
+    trained = Counter(read_shape(parameter) for parameter in model.parameters() if parameter.requires_grad)
+    size = sum(map(math.prod, trained.elements()))
+    copied = sum(map(math.prod, (trained & Counter(others.values())).elements()))
+    is_flat_copy = (size,) in others.values()
+    return size > 0 and (is_flat_copy or copied >= MIN_COPIED_FRACTION * size)
+
+
+def _locate(tensor: Any) -> int:
+    """Return the address of a tensor's elements, or of the object if it has none."""
+    local = getattr(tensor, "_local_tensor", tensor)
+    try:
+        return int(local.data_ptr()) or id(tensor)
+    except (RuntimeError, ValueError):  # Sparse and lazy tensors have no storage.
+        return id(tensor)
+
+
+def _find_tensors(variable: object) -> Iterator[Any]:
+    """Yield the tensors in containers and in helper objects, those nearest to the variable first."""
+    torch: Any = sys.modules["torch"]
+    pending = deque([(variable, 0)])
+    room = MAX_ITEMS
+    while pending:
+        value, depth = pending.popleft()
+        if issubclass(type(value), torch.Tensor):
+            yield value
+        elif depth < MAX_DEPTH:
+            parts = list(itertools.islice(_list_parts(value), room))
+            room -= len(parts)
+            pending.extend((part, depth + 1) for part in parts)
+
+
+def _list_parts(value: Any) -> Iterable[object]:
+    kind = type(value)
+    if issubclass(kind, sys.modules["torch"].nn.Module):
+        return itertools.chain(value.parameters(), value.buffers())
+    if issubclass(kind, dict):
+        return dict.values(value)
+    if kind in (list, tuple, deque):
+        return iter(value)
+    is_framework = any(str(base.__module__).partition(".")[0] in _FRAMEWORKS for base in kind.__mro__)
+    if is_framework or inspect.ismodule(value) or inspect.isclass(value):
+        return ()
+    return getattr(value, "__dict__", {}).values()
