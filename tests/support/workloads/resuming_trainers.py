@@ -29,6 +29,8 @@ SAMPLES = [{"x": torch.full((4,), index / 10), "labels": index} for index in ran
 """With two ranks and two batches in a step, an epoch has three steps, and the last one has only one batch."""
 batches = []
 pushes = []
+losses = []
+"""The losses that the Hugging Face Trainer has logged, and its final `train_loss`."""
 sys.modules["datasets"] = None  # No case uses it, and the tested version cannot be imported beside transformers 4.
 
 
@@ -71,6 +73,7 @@ def train_hugging_face(dataset=SAMPLES, **options):
         options |= {"use_cpu": True, "eval_strategy": "epoch"}
     transformers.set_seed(0)
     options |= {"max_steps": STEPS, "save_steps": 4, "gradient_accumulation_steps": 2, "learning_rate": 0.01}
+    options["logging_steps"] = 3
     # Accelerate refuses a second DeepSpeed configuration in one process.
     importlib.import_module("accelerate.state").AcceleratorState._reset_state()
     arguments = transformers.TrainingArguments(
@@ -79,7 +82,8 @@ def train_hugging_face(dataset=SAMPLES, **options):
     trainer = transformers.Trainer(Model(), arguments, train_dataset=dataset, eval_dataset=SAMPLES[:2])
     trainer.args.push_to_hub = True  # The constructor would create a repository on the Hub.
     trainer._push_from_checkpoint = trainer.push_to_hub = record_push
-    trainer.train()
+    result = trainer.train()
+    losses.extend([*(entry["loss"] for entry in trainer.state.log_history if "loss" in entry), result.training_loss])
 
 
 def train_lightning(*, is_stateful, **options):
@@ -142,6 +146,7 @@ def run(train, kind="", stage=None):
     heartbeats.reset()
     batches.clear()
     pushes.clear()
+    losses.clear()
     train()
     torch.distributed.barrier()
     return list(batches)
@@ -152,6 +157,7 @@ def check_resume(train, reference, step, path):
     resumed = run(train, stage=stage)
     assert list(checkpoints.record.observations.first_steps.values()) == [step]
     assert resumed and resumed == reference[counts[step] :], f"{path}: {resumed} is not the end of {reference}"
+    torch.testing.assert_close(losses, reference_losses, rtol=1e-6, atol=0)
 
 
 def list_output():
@@ -174,6 +180,10 @@ torch.distributed.init_process_group("gloo")
 for case in sys.argv[1:]:
     train = CASES[case]
     reference = run(train)
+    reference_losses = list(losses)
+    facts = [None, None]
+    torch.distributed.all_gather_object(facts, checkpoints.record.observations.stages[0].facts)
+    assert facts[0] == facts[1] and facts[0].model_shapes and bool(facts[0].data_digest) == (case != "stream"), facts
     files = list_output()
     own_pushes = list(pushes)
     os.environ["FULL_DISK_STEP"] = "1"

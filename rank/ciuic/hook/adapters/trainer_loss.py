@@ -102,9 +102,9 @@ class TrainerLoss:
                     kwargs[name] *= share
             return original(split, *args, **kwargs)
 
-        with saving.replacing(self._trainer, _initial_global_step=self._first_step):
-            with saving.replacing(module, speed_metrics=measure_speed):
-                return finalize()
+        whole_training = saving.replacing(self._trainer, _initial_global_step=self._first_step)
+        with whole_training, saving.replacing(module, speed_metrics=measure_speed):
+            return finalize()
 
 
 def _read_sums(checkpoint: Path, arguments: Any) -> _Sums | None:

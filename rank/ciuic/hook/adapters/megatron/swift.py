@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ciuic.ipc.checkpoint_directory import TrainingFacts
 from ciuic.protocol.phases import Phase
 
 from ...checkpoints import checkpoints
@@ -20,6 +21,7 @@ from ...heartbeats import heartbeats
 from ...patching import before_call, wrap
 from ...saves.save_hooks import list_state_hooks
 from ...saves.save_requests import Saver, save_requests
+from ...training_facts import to_model_name
 from ..adapter import BuiltInAdapter
 from ..pipeline_metrics import pipeline_metrics
 from .automatic_saves import estimate_bytes, isolating_ranks, plan_cache
@@ -59,6 +61,7 @@ def _load_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, 
         NAME,
         settings.get("output_dir"),
         (type(trainer).__name__,),
+        facts=TrainingFacts(to_model_name(settings.get("model"))),
         reports_saves=_can_observe_trainer(trainer),
         has_whole_state=lambda path: not settings.get("no_save_optim") and any(path.glob("iter_*/.metadata")),
     )
