@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.ipc.checkpoint_directory import TrainingFacts, mask_timestamps
-from ciuic.protocol.variables import ATTEMPT
+from ciuic.ipc.rank_env import ATTEMPT
 
 from .patching import find_distributed, guarded
 from .saves.meetings import Meetings, Tally

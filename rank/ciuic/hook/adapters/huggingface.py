@@ -19,7 +19,6 @@ import math
 import os
 import re
 import sys
-import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta
@@ -41,7 +40,7 @@ from ..training_stages import CauseAndRemedy
 from . import deepspeed, remote_files, saving
 from .adapter import BuiltInAdapter
 from .trainer_loss import TrainerLoss
-from .weight_copies import holds_weights
+from .weight_copies import holds_copy, holds_module, remember_holder
 
 NAME = "Hugging Face Trainer"
 STATE_FILE = "trainer_state.json"
@@ -617,18 +616,13 @@ def _has_whole_state(checkpoint: Path) -> bool:
 
 def _warn_about_second_model(trainer: Any) -> None:
     if holder := _find_callback_with_model(trainer, with_libraries=True):
-        checkpoints.stages.add_mark(_to_holder_mark(holder))
+        remember_holder(holder)
         checkpoints.warn(
             f"The callback {holder} uses a second model in each step, which the Trainer's checkpoints do not contain.",
             "If it changes that model, as with an average of the weights or sync_ref_model, a resume loses the changes."
             " Save the model in the callback's `on_save`, and load it in the script.",
             affects_resume=True,
         )
-
-
-def _to_holder_mark(callback_name: str) -> str:
-    """Return the mark that tells a later attempt about a model which a callback creates only while it trains."""
-    return f"second-model/{zlib.crc32(callback_name.encode())}"
 
 
 @guarded
@@ -642,10 +636,8 @@ def _find_callback_with_model(trainer: Any, *, with_libraries: bool) -> str | No
                 continue  # Every callback inherits these methods.
             if not with_libraries and not find_user_code([method]):
                 continue
-            name = type(callback).__name__
-            is_marked = _to_holder_mark(name) in checkpoints.record.briefing.marks
-            if is_marked or holds_weights(callback, method, trainer.model):
-                return name
+            if holds_module(callback, method, trainer.model) or holds_copy(callback, method, trainer.model):
+                return type(callback).__name__
     return None
 
 

@@ -36,6 +36,7 @@ from ..training_facts import agree_on_training
 from ..training_stages import CauseAndRemedy
 from . import deepspeed, pytorch, saving
 from .adapter import BuiltInAdapter
+from .weight_copies import holds_copy, remember_holder
 
 NAME = "Lightning"
 POSITION_KEY = "deepseekjob_position"
@@ -137,8 +138,16 @@ class _Session:
         model = trainer.lightning_module
         self._has_stage = True
         self._loop = _Loop(trainer, callback, self.reports_saves)
+        facts, lacks_state = agree_on_training(
+            model,
+            lambda: _read_data_digest(trainer),
+            trainer.world_size,
+            lacks_state=_find_callback_with_copy(trainer) is not None,
+        )
 
         def has_whole_state(checkpoint: Path) -> bool:
+            if lacks_state:
+                return False
             if callback is not None:
                 return self.reports_saves or checkpoint.suffix == ".ckpt"
             # Any other file is one that the script has saved by other means, and it must load it by them too.
@@ -149,13 +158,14 @@ class _Session:
             NAME,
             None if callback is None else callback.dirpath,
             [type(model).__name__, [parameter.requires_grad for parameter in model.parameters()]],
-            facts=agree_on_training(model, lambda: _read_data_digest(trainer), trainer.world_size).facts,
+            facts=facts,
             requested=requested,
             reports_saves=self.reports_saves and callback is not None,
             has_generated_directory=id(callback) in self._with_generated_directory,
             can_change_directory=True,
             has_whole_state=has_whole_state,
         )
+        _warn_about_copy(trainer)
         if callback is None:
             checkpoints.warn(
                 _NO_CALLBACK, "Add one without save_weights_only, unless the script saves and loads checkpoints itself."
@@ -194,6 +204,7 @@ class _Session:
         path = str(get_argument(args, kwargs, 0, "filepath"))
         if not _is_local(path) or not self._has_stage:
             return original(trainer, *args, **kwargs)
+        _warn_about_copy(trainer)  # A callback may create its copy at any step.
         checkpoints.begin_save(path)
         with checkpoints.nesting.hiding_saves():
             result = original(trainer, *args, **kwargs)
@@ -413,6 +424,7 @@ class _Loop:
         trainer = self.trainer
         strategy = self.trainer.strategy
         path = directory / f"step={trainer.global_step}.ckpt"
+        _warn_about_copy(trainer)
         plugin = _get_synchronous_plugin(trainer)
         is_asynchronous = plugin is not strategy.checkpoint_io
         with ExitStack() as stack:
@@ -491,6 +503,32 @@ def _read_data_digest(trainer: Any) -> str:
     elif isinstance(data, dict):
         data = list(data.values())
     return compute_data_digest(*filter(is_dataset, data if isinstance(data, (list, tuple)) else [data]))
+
+
+def _warn_about_copy(trainer: Any) -> None:
+    if holder := _find_callback_with_copy(trainer):
+        remember_holder(holder)
+        checkpoints.warn(
+            f"The callback {holder} keeps a copy of the weights, which Lightning's checkpoints do not contain.",
+            "Give the callback the methods state_dict and load_state_dict.",
+            affects_resume=True,
+        )
+
+
+@guarded
+def _find_callback_with_copy(trainer: Any) -> str | None:
+    """Return the name of a callback of the script that works with a copy of the weights in each step, and saves
+    nothing."""
+    model = trainer.lightning_module
+    for callback in trainer.callbacks:
+        if find_user_code(
+            [*list_methods([callback], "state_dict"), *list_methods([callback, model], "on_save_checkpoint")]
+        ):
+            continue
+        for method in list_methods([callback], "on_train_batch_end", "on_before_zero_grad"):
+            if inspect.isfunction(method) and find_user_code([method]) and holds_copy(callback, method, model):
+                return type(callback).__name__
+    return None
 
 
 def _find_wrapped_sampler(trainer: Any) -> Any:

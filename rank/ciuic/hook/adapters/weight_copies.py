@@ -10,10 +10,12 @@ import inspect
 import itertools
 import math
 import sys
+import zlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from ..checkpoints import checkpoints
 from ..training_facts import read_shape
 
 MIN_COPIED_FRACTION = 0.5
@@ -25,17 +27,34 @@ _FRAMEWORKS = ("torch", "transformers", "accelerate", "deepspeed", "lightning", 
 """Their objects lead to the optimizer's state, which has the shapes of the weights too."""
 
 
-def holds_weights(callback: object, method: Any, model: Any) -> bool:
-    """Return whether a method of a callback can reach other weights than those of the trained model."""
-    closure = inspect.getclosurevars(method)
-    variables = [*vars(callback).values(), *closure.globals.values(), *closure.nonlocals.values()]
-    module_class = sys.modules["torch"].nn.Module
+def holds_module(callback: object, method: Any, model: Any) -> bool:
+    """Return whether a method of a callback can use a module with other parameters than those of the trained model."""
     trained = set(map(id, model.parameters()))
-    if any(
-        isinstance(value, module_class) and not trained.issuperset(map(id, value.parameters())) for value in variables
-    ):
+    modules = (
+        value for value in _list_variables(callback, method) if isinstance(value, sys.modules["torch"].nn.Module)
+    )
+    return any(not trained.issuperset(map(id, module.parameters())) for module in modules)
+
+
+def holds_copy(callback: object, method: Any, model: Any) -> bool:
+    """Return whether a method of a callback can use a copy of the weights, or could in an earlier attempt."""
+    if _to_mark(type(callback).__name__) in checkpoints.record.briefing.marks:
         return True
-    return _has_copy((tensor for value in variables for tensor in _find_tensors(value)), model)
+    return _has_copy((tensor for value in _list_variables(callback, method) for tensor in _find_tensors(value)), model)
+
+
+def remember_holder(callback_name: str) -> None:
+    """Tell later attempts that a callback holds weights. It may create them only after a resume has been decided."""
+    checkpoints.stages.add_mark(_to_mark(callback_name))
+
+
+def _to_mark(callback_name: str) -> str:
+    return f"holds-weights/{zlib.crc32(callback_name.encode())}"
+
+
+def _list_variables(callback: object, method: Any) -> list[Any]:
+    closure = inspect.getclosurevars(method)
+    return [*vars(callback).values(), *closure.globals.values(), *closure.nonlocals.values()]
 
 
 def _has_copy(tensors: Iterable[Any], model: Any) -> bool:
