@@ -83,7 +83,10 @@ def _read_name(model: Any) -> str:
 @guarded
 def _read_shapes(model: Any) -> str:
     """Return a digest of the parameters' shapes. A tied parameter counts each time, because a load may untie it."""
-    shapes = sorted(read_shape(parameter) for _, parameter in model.named_parameters(remove_duplicate=False))
+    parameters = [parameter for _, parameter in model.named_parameters(remove_duplicate=False)]
+    if any(getattr(parameter, "_fsdp_flattened", False) for parameter in parameters):
+        return ""  # FSDP 1 has replaced the shapes, perhaps in an earlier stage that a restart skips.
+    shapes = sorted(map(read_shape, parameters))
     return hashlib.sha256(repr(shapes).encode()).hexdigest()[:16] if shapes else ""
 
 

@@ -27,7 +27,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc.checkpoint_directory import Scope, TrainingFacts
+from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.protocol.phases import Phase
 
 from ..checkpoints import checkpoints
@@ -35,7 +35,6 @@ from ..heartbeats import heartbeats
 from ..patching import after_call, before_call, guarded, wrap
 from ..ray_support import run_in_all_pods
 from ..saves.save_requests import Saver, save_requests
-from ..training_facts import to_model_name
 from .adapter import BuiltInAdapter
 
 VERL = "verl"
@@ -52,14 +51,8 @@ METRIC_NAMES = {
 # --- The events, which run in every pod ---
 
 
-def _begin_stage(directory: str, reports_saves: bool, is_whole: bool, model_name: str) -> str | None:
-    restored = checkpoints.begin_stage(
-        VERL,
-        directory,
-        facts=TrainingFacts(model_name),
-        reports_saves=reports_saves,
-        has_whole_state=lambda _: is_whole,
-    )
+def _begin_stage(directory: str, reports_saves: bool, is_whole: bool) -> str | None:
+    restored = checkpoints.begin_stage(VERL, directory, reports_saves=reports_saves, has_whole_state=lambda _: is_whole)
     checkpoints.report_written(f"{directory}/{TRACKER_FILE}")
     if not reports_saves:  # The framework resumes from whatever is in the directory, so no other run can share it.
         checkpoints.report_written(directory)
@@ -137,7 +130,7 @@ class Loop:
         if self._save is not None:
             self._save()
 
-    def begin_stage(self, directory: str, reports_saves: bool, *, is_whole: bool, model_name: str = "") -> str | None:
+    def begin_stage(self, directory: str, reports_saves: bool, *, is_whole: bool) -> str | None:
         """Begin a stage in all pods, and return the restored checkpoint."""
         self.end()
         self.directory = str(Path(directory).resolve())
@@ -149,7 +142,7 @@ class Loop:
                 "Set trainer.default_local_dir to an absolute path.",
                 affects_resume=True,
             )
-        restored: str | None = run_in_all_pods(_begin_stage, self.directory, reports_saves, is_whole, model_name)[0]
+        restored: str | None = run_in_all_pods(_begin_stage, self.directory, reports_saves, is_whole)[0]
         return restored
 
     def begin_training(self, step: int, total_steps: int) -> None:
@@ -247,9 +240,7 @@ def _begin_verl_stage(trainer: Any) -> None:
     is_ambiguous = _saves_asynchronously(trainer) and (_loop.is_rank or trainer.use_critic)
     reports_saves = hasattr(trainer, "_save_checkpoint") and not is_ambiguous
     is_whole = not any(_list_missing_contents(trainer))
-    model = getattr(getattr(trainer.config, "actor_rollout_ref", trainer.config), "model", None)
-    model_name = to_model_name(getattr(model, "path", None))
-    restored = _loop.begin_stage(config.default_local_dir, reports_saves, is_whole=is_whole, model_name=model_name)
+    restored = _loop.begin_stage(config.default_local_dir, reports_saves, is_whole=is_whole)
     _check_verl_settings(trainer)
     is_step_directory = re.fullmatch(r"global_step_\d+", Path(restored or "").name)
     if is_step_directory and config.resume_mode != "disable":

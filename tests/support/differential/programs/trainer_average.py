@@ -23,12 +23,12 @@ class Average(TrainerCallback):
 class Shadow(TrainerCallback):
     def on_step_end(self, *args, **kwargs):
         weights = [weight.detach() for weight in model.parameters()]
-        shadow[:] = [old.lerp(new, 0.05) for old, new in zip(shadow or weights, weights)]
+        shadow[:] = [old.lerp(new, 0.05) for old, new in zip(shadow or weights, weights, strict=True)]
 
 
 callback = Shadow() if "--tensors" in sys.argv else Average()
 arguments = make_arguments(max_steps=30, save_steps=10, learning_rate=0.1)
 Trainer(model, arguments, train_dataset=make_rows(5.0), callbacks=[callback, Work("step ")]).train()
-for weight, averaged in zip(average.parameters(), shadow):
+for weight, averaged in zip(average.parameters(), shadow, strict=False):
     weight.data = averaged
 write_weights(average.module, "average.txt")

@@ -57,11 +57,12 @@ def _can_observe_trainer(trainer: Any) -> bool:
 def _load_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Begin the stage, and make the trainer load the restored checkpoint in full if there is one."""
     settings = Settings(trainer.args)
+    asks_to_resume = not settings.get("finetune")
     restored = checkpoints.begin_stage(
         NAME,
         settings.get("output_dir"),
         (type(trainer).__name__,),
-        facts=TrainingFacts(to_model_name(settings.get("model"))),
+        facts=None if asks_to_resume else TrainingFacts(to_model_name(settings.get("model"))),
         reports_saves=_can_observe_trainer(trainer),
         has_whole_state=lambda path: not settings.get("no_save_optim") and any(path.glob("iter_*/.metadata")),
     )
