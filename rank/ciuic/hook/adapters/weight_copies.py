@@ -13,7 +13,7 @@ import sys
 import zlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, cast
 
 from ..checkpoints import checkpoints
 from ..training_facts import read_shape
@@ -101,7 +101,7 @@ def _list_parts(value: Any) -> Iterable[object]:
     if issubclass(kind, dict):
         return dict.values(value)
     if kind in (list, tuple, deque):
-        return iter(value)
+        return cast("Iterable[object]", value)
     is_framework = any(str(base.__module__).partition(".")[0] in _FRAMEWORKS for base in kind.__mro__)
     if is_framework or inspect.ismodule(value) or inspect.isclass(value):
         return ()
