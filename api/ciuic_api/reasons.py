@@ -617,8 +617,8 @@ class Reason(enum.StrEnum):
         "RunHasOtherSettings",
         Severity.CRITICAL,
         Text(
-            "An earlier job with this name saved checkpoints with other settings.",
-            "之前的同名任务以不同的设置保存过检查点。",
+            "The run's checkpoints were saved with other settings, by an earlier job or before an edit.",
+            "已有的检查点是以不同的设置保存的，来自之前的同名任务或本次修改之前。",
         ),
         effect=Text(
             "The job stops before it trains. The checkpoints are unchanged.", "任务在训练前停止，已有检查点保持不变。"

@@ -13,6 +13,10 @@ class RestartOptions(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unk
     """The newest step that may be restored."""
     attempt: _Number | None = msgspec.field(default=None, name="fromAttempt")
     """The attempt that wrote the checkpoint of that step. It can select one that the job has abandoned."""
+    is_new_run: bool = msgspec.field(default=False, name="newRun")
+    """Whether a script that has stopped with RunHasOtherSettings starts a new run."""
+    is_same_run: bool = msgspec.field(default=False, name="sameRun")
+    """Whether a script is resumed even if its model, data or learning rate is not that of the checkpoint."""
     request: str = msgspec.field(default="", name="restartedAt")
     """The value of ciuic.io/restarted-at that the options belong to, so that they never apply to a later request."""
 

@@ -29,6 +29,7 @@ REPORT_TEXT_FIELDS = frozenset(
         "omitted_example",
         "unprotected_save",
         "other_training",
+        "overridden_edit",
         "directory",
         "source_line",
         "out_of_memory",

@@ -212,6 +212,7 @@ class Attempt:
             config.job_uid,
             automatic_resume=self.restore.directive.automatic_resume,
             must_resume=self.restore.directive.must_resume,
+            accepts_changes=self.restore.directive.accepts_changes,
             program_checksum=config.program_checksum,
             marks=self.restore.marks,
             step=loaded.part.checkpoint.step if loaded else 0,
@@ -475,6 +476,8 @@ class Attempt:
             has_training_ended=bool(latest.stages) and not latest.stage_is_running,
             has_ignored_checkpoint=any(record.has_ignored_checkpoint for record in processes.observations),
             other_training=max((record.other_training for record in processes.observations), default=""),
+            has_other_facts=any(record.has_other_facts for record in processes.observations),
+            overridden_edit=max((record.overridden_edit for record in processes.observations), default=""),
             unprotected_save=self._unprotected_saves.find_abandoned(
                 processes.observations,
                 watcher.activity.steps,

@@ -486,6 +486,8 @@ class InternalState(Schema):
     """Whether an edit from before the first checkpoint is not applied yet. It can still be corrected or undone."""
     superseded_attempt: int = 0
     """The last attempt before an edit has made the job start over. Later attempts have higher numbers."""
+    accepts_changes: bool = False
+    """Whether the user has chosen to resume a script with another model, data or rate. Editing the program ends it."""
     stop: Stop | None = None
     finished_slots: Annotated[tuple[int, ...], Truncated(MAX_UPLOADED_SLOTS)] = ()
     """The pods that have succeeded and stored their files while others still work. The attempt can do without them."""

@@ -522,6 +522,10 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """Whether the hook has ended the script because of `Directive.must_resume`."""
     other_training: Sentence = ""
     """Says how a training that has begun in the place of the unfinished, restored one differs from it."""
+    has_other_facts: bool = False
+    """Whether it differs only in its model or data, so that `Directive.accepts_changes` would resume it."""
+    overridden_edit: Sentence = ""
+    """What an edit has changed, such as "other data", if the script was ended because a resume would override it."""
     unprotected_save: Sentence = ""
     """The path of a save that the script has left on the pod's own disk, outside all directories that are stored."""
     has_no_outputs: bool = False
@@ -1003,6 +1007,8 @@ class Directive(Message, frozen=True, kw_only=True):
     """Whether a local command has trained before. Its resume arguments then apply even without a known checkpoint."""
     must_resume: bool = False
     """Whether the hook ends a script that is about to train without the restored checkpoint."""
+    accepts_changes: bool = False
+    """Whether the hook resumes a script even if its model, data or learning rate is not that of the checkpoint."""
     failure_interval_seconds: int = 0
     """The expected time between two failures, from which the ranks choose the interval of their automatic saves."""
     save_cost_seconds: float = 0.0

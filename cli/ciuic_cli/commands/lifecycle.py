@@ -4,6 +4,7 @@ import time
 from datetime import UTC, datetime
 from typing import Annotated
 
+import msgspec
 import typer
 from rich.text import Text
 
@@ -171,7 +172,7 @@ def restart_job(
     ] = False,
     timeout_seconds: Annotated[int, typer.Option("--timeout", min=1, help="Seconds that --rehearse waits.")] = 3600,
     new_run: Annotated[bool, typer.Option("--new-run", help="After RunHasOtherSettings: start from step 0.")] = False,
-    same_run: Annotated[bool, typer.Option("--same-run", help="After RunHasOtherSettings: resume the run.")] = False,
+    same_run: Annotated[bool, typer.Option("--same-run", help="Resume despite other settings or data.")] = False,
     *,
     cluster_options: ClusterOptions,
 ) -> None:
@@ -183,10 +184,20 @@ def restart_job(
     cluster = cluster_options.connect()
     body = cluster.get_job(name)
     job = summarize_job(body)
-    if (new_run or same_run) and (force or rehearse or from_step is not None):
-        raise ClientError("--new-run and --same-run cannot be combined with --force, --from-step or --rehearse")
+    if new_run and (force or rehearse or from_step is not None):
+        raise ClientError("--new-run cannot be combined with --force, --from-step or --rehearse")
     if new_run or same_run or job.reason == Reason.RUN_HAS_OTHER_SETTINGS:
-        _choose_run(cluster, body, new_run=new_run, same_run=same_run)
+        _check_run_choice(job, new_run=new_run, same_run=same_run)
+        if job.capabilities.has_managed_loop:
+            if force or rehearse or from_step is not None:
+                raise ClientError("with the built-in trainer, --same-run cannot be combined with other options")
+            _name_run(cluster, body, new_run=new_run)
+            return
+    if new_run:
+        cluster.restart(body, RestartOptions(is_new_run=True))
+        kept = " The old checkpoints are kept in the store." if job.capabilities.has_store else ""
+        out.print(f"Starting {name} from step 0.{kept}")
+        print_watch_hint(cluster, name)
         return
     is_retry = (job.state == State.FAILED or job.retry_time is not None) and not is_suspended(body)
     if not is_retry:
@@ -196,7 +207,7 @@ def restart_job(
     options = RestartOptions(force)
     if from_step is not None:
         options = _choose_checkpoint(cluster, body, job, from_step)
-    cluster.restart(body, options)
+    cluster.restart(body, msgspec.structs.replace(options, is_same_run=same_run))
     if is_retry:
         out.print(
             f"Retrying job {name}{'' if cluster.is_local else ' in new pods'}. Its history and checkpoints are kept."
@@ -327,20 +338,26 @@ def _report_resume(cluster: Cluster, name: str, resume: ResumeStatus) -> None:
     raise typer.Exit(1)
 
 
-def _choose_run(cluster: Cluster, job: Json, *, new_run: bool, same_run: bool) -> None:
-    """Name the run of a job that has found the checkpoints of another experiment. An explicit run always resumes."""
-    metadata = job["metadata"]
-    name = metadata["name"]
-    if read_status(job).reason != Reason.RUN_HAS_OTHER_SETTINGS:
+def _check_run_choice(job: JobSummary, *, new_run: bool, same_run: bool) -> None:
+    """Raise ClientError unless exactly one option is given and applies. A script may get --same-run at any time."""
+    is_refused = job.reason == Reason.RUN_HAS_OTHER_SETTINGS
+    if not is_refused and (new_run or job.capabilities.has_managed_loop):
         raise ClientError(
-            f"--new-run and --same-run apply only to a job that has stopped with {Reason.RUN_HAS_OTHER_SETTINGS};"
-            f" to give {name} another run, delete it and start it with another checkpoint.run"
+            f"{'--new-run' if new_run else '--same-run'} applies only to a job that has stopped with"
+            f" {Reason.RUN_HAS_OTHER_SETTINGS}; to give {job.name} another run, delete it and start it with another"
+            " checkpoint.run"
         )
     if new_run == same_run:
         raise ClientError(
-            f"an earlier job named {name} saved checkpoints with other settings;"
+            f"the checkpoints of {job.name} were saved with other settings;"
             " pass either --new-run to start from step 0, or --same-run to resume"
         )
+
+
+def _name_run(cluster: Cluster, job: Json, *, new_run: bool) -> None:
+    """Name the run of a built-in trainer that has found another experiment's checkpoints. A named run resumes."""
+    metadata = job["metadata"]
+    name = metadata["name"]
     run = default_run(metadata["namespace"], name)
     if new_run:
         run += f"-{datetime.now(UTC):%Y%m%d-%H%M%S}"

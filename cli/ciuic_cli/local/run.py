@@ -144,6 +144,7 @@ def _open_locked(machine: Machine, local_job: LocalJob, directory: RunDirectory,
     job = _parse_job(body)
     if problem := find_spec_problem(job):
         raise ClientError(problem[1])
+    job = replace(job, status=job.status.model_copy(update={"accepts_changes": local_job.is_resume_forced}))
     run = Run(
         machine=machine,
         directory=directory,

@@ -109,7 +109,7 @@ def _retry_finished_job(cluster: Cluster, before: Json) -> None:
     if status.state is State.COMPLETE:
         report_hint(f"Job {name} has already completed, so nothing runs. To run it again, give it another name.")
     elif status.reason == Reason.RUN_HAS_OTHER_SETTINGS:
-        # Such a job has not trained, so the operator itself acts on a changed spec.
+        # The operator itself retries such a job when its spec changes.
         if job["metadata"]["generation"] == before["metadata"]["generation"]:
             report_hint(f"Job {name} is not retried. {status.message}")
     elif is_suspended(job):

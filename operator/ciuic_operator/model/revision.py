@@ -17,6 +17,8 @@ LIMIT_FIELDS = (
     "runPolicy.startupDeadlineSeconds",
 )
 """Changing one of these fields needs no new pods, but can correct a job that has failed before it trained."""
+PROGRAM_FIELDS = ("image", "command", "args", "code", "datasets", "env", "podTemplate")
+"""The fields that begin with one of these names can change what a script trains."""
 OPTIONAL_COLLECTIONS = frozenset(
     (
         "metadata",

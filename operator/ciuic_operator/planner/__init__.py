@@ -47,7 +47,7 @@ from ciuic_operator.model.world import World
 from ciuic_operator.planner.lifecycle.directives import add_requests, build_directives
 
 from . import stop, waits
-from .checkpoints import resume
+from .checkpoints import other_training, resume
 from .lifecycle import (
     admission,
     backoff,
@@ -140,6 +140,8 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         suspension.apply_update,
         # Workers that were started incorrectly may crash or exit successfully. Neither result is meaningful.
         fault_rules.check_launch,
+        # The hook has ended the script, so its exit is neither a failure nor a success.
+        other_training.refuse_overridden_edit,
         # An injected resume is the operator's doing, so its error must not let the script go on or finish.
         fault_rules.handle_failed_injection,
         # Ranks at different steps must not complete the job.

@@ -34,7 +34,7 @@ from ciuic_api.wire.agent_config import (
     find_store_directory,
     get_datasets_prefix,
 )
-from ciuic_operator.model.revision import compute_revision
+from ciuic_operator.model.revision import PROGRAM_FIELDS, compute_revision
 from ciuic_operator.model.world import Job
 
 from . import network_and_memory, sizing
@@ -221,8 +221,7 @@ def build_store_config(job: Job) -> StoreConfig | None:
 
 
 def _compute_program_checksum(spec: JobSpec) -> int:
-    fields = ("image", "command", "args", "code", "datasets", "env", "podTemplate")
-    hashes = [item for item in compute_revision(spec, 0).hashes if item.startswith(fields)]
+    hashes = [item for item in compute_revision(spec, 0).hashes if item.startswith(PROGRAM_FIELDS)]
     return zlib.crc32(" ".join(hashes).encode())
 
 

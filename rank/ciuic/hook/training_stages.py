@@ -2,7 +2,8 @@
 
 A stage is one training loop. Its identity is a checksum of its framework, directory and settings, followed by the
 number of *twins*: earlier stages of this attempt with the same checksum. The agent stores the identities with each
-checkpoint, and hands them back in the `Briefing`. A stage that finds its identity there continues that stage.
+checkpoint, and hands them back in the `Briefing`. A stage that finds its identity there continues that stage,
+unless `training_changes` finds that it has another model or other data.
 
 Three kinds of records complete the picture:
 
@@ -30,7 +31,9 @@ from ciuic.ipc.attempt_directory import get_attempt_dir
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingFacts, TrainingStage
 from ciuic.ipc.files import read_json, write_json
 from ciuic.protocol.records import AutomaticResume
-from ciuic.protocol.variables import DIRECTORY_ENV
+
+from . import training_changes
+from .training_changes import Author
 
 CauseAndRemedy = tuple[str, str]
 """A cause and its remedy, both as complete sentences."""
@@ -106,23 +109,58 @@ class NewStage:
         if place and directory and briefing.project and Path(directory).is_relative_to(briefing.project):
             place = records.mask_timestamps(os.path.relpath(directory, briefing.project))  # The project may move.
         stem = str(zlib.crc32(repr((framework, place, settings)).encode()))
-        twins = [earlier for earlier in self._finished if earlier.identity.startswith(f"{stem}-")]
+        twins = [earlier for earlier in self._finished if earlier.checksum == stem]
         self.marks = tuple(f"repeated/{twin.identity}" for twin in twins[:1])
         # A restarted script may skip the folds that it has finished, so their order does not identify them.
         self._has_twin = bool(twins) or any(earlier.identity == f"{stem}-1" for earlier in briefing.stages)
 
-        self.stage = TrainingStage(
-            f"{stem}-{len(twins)}", framework, directory, origin=_describe_origin(briefing), facts=facts
+        identity = f"{stem}-{len(twins)}"
+        self._own = self.stage = TrainingStage(
+            identity,
+            framework,
+            directory,
+            offset=max((earlier.step for earlier in (*briefing.stages, *self._finished)), default=0),
+            origin=training_changes.describe_origin(briefing),
+            facts=facts,
+            computed_identity=identity,
         )
         self.previous = previous = self._find_previous_stage(str(requested))
         """The stage of the restored checkpoint that this one continues, or None if it is a new one."""
-        if previous is None:
-            offset = max((earlier.step for earlier in (*briefing.stages, *self._finished)), default=0)
-            self.stage = replace(self.stage, offset=offset)
-            return
-        self._has_twin = self._has_twin or f"repeated/{previous.identity}" in briefing.marks
-        self.stage = replace(self.stage, identity=previous.identity, offset=previous.offset)
-        _get_marker("recurred", previous).touch()
+        self._namesake: TrainingStage | None = None
+        """The restored stage that has this one's settings, but other facts."""
+        self.stage = self._name_model(previous)
+        if previous is not None:
+            self._has_twin = self._has_twin or f"repeated/{previous.identity}" in briefing.marks
+            self.stage = replace(self.stage, identity=previous.identity, offset=previous.offset)
+
+    def compare(self, saved: TrainingStage) -> tuple[Author | None, str]:
+        """Return who would have caused a difference from a restored stage, and the difference if there is one."""
+        stage = self._name_model(saved)
+        author = training_changes.find_author(self._briefing, saved, stage)
+        return author, training_changes.describe_difference(saved, stage, author) if author else ""
+
+    def _name_model(self, saved: TrainingStage | None) -> TrainingStage:
+        """Return this stage with the name of its model. One that was loaded from a save keeps the name of `saved`."""
+        facts = self._own.facts
+        if facts is None:
+            return self._own
+        name = training_changes.normalize_model_name(self._briefing, facts.model_name)
+        if saved is not None and training_changes.is_own_save(self._briefing, saved, facts.model_name):
+            name = saved.facts.model_name if saved.facts else ""
+        return replace(self._own, facts=replace(facts, model_name=name))
+
+    def separate(self) -> None:
+        """Make this a new stage, which leaves the previous one its identity and its checkpoint."""
+        stage = self._name_model(None)
+        suffix = zlib.crc32(repr((stage.facts, stage.offset)).encode())
+        self.stage = replace(stage, identity=f"{stage.identity}-{suffix}")
+        self._namesake = self.previous
+        self.previous = None
+
+    def mark_recurred(self) -> None:
+        """Tell the later stages of this attempt that the previous stage has recurred."""
+        if self.previous is not None:
+            _get_marker("recurred", self.previous).touch()
 
     def find_displaced_stage(self) -> TrainingStage | None:
         """Return the unfinished, restored stage in whose place this new one would train.
@@ -131,10 +169,12 @@ class NewStage:
         a trial with new random values does.
         """
         marks = self._briefing.marks
-        restored = [stage for stage in self._briefing.stages if f"abandoned/{stage.identity}" not in marks]
-        if self.previous is not None or not restored:
+        if self._namesake is not None:
+            return None if f"finished/{self._namesake.identity}" in marks else self._namesake
+        if self.previous is not None or not self._briefing.stages:
             return None
-        *earlier, last = restored
+        *earlier, last = self._briefing.stages
+        earlier = [stage for stage in earlier if f"abandoned/{stage.identity}" not in marks]
         if last.checkpoint is None or f"finished/{last.identity}" in marks or _get_marker("recurred", last).exists():
             return None
         return last if all(_get_marker("recurred", stage).exists() for stage in earlier) else None
@@ -149,9 +189,13 @@ class NewStage:
     def _find_previous_stage(self, requested: str) -> TrainingStage | None:
         restored = self._briefing.stages
         taken = {earlier.identity for earlier in self._finished}
-        for earlier in restored:
-            if earlier.identity == self.stage.identity and earlier.identity not in taken:
-                return earlier
+        matches = [
+            earlier
+            for earlier in reversed(restored)
+            if self.stage.identity in (earlier.identity, earlier.computed_identity) and earlier.identity not in taken
+        ]
+        if matches:  # There are several if the script has trained with other facts before.
+            return next((earlier for earlier in matches if not self.compare(earlier)[1]), matches[0])
         # The user may have changed a setting. A script that skips a finished stage looks the same, except for the mark.
         if (
             not restored
@@ -195,16 +239,16 @@ class NewStage:
         return None
 
 
-def describe_other_training(displaced: TrainingStage, stage: TrainingStage) -> str:
-    """Return the sentence that says how a new stage differs from the unfinished one."""
+def describe_other_training(displaced: TrainingStage, stage: TrainingStage, difference: str) -> str:
+    """Return the sentence that says how a new stage differs from the unfinished one.
+
+    `difference` is empty unless their facts differ.
+    """
+    if difference:
+        return f"The script now trains with {difference}, unlike the unfinished training in {displaced.directory}."
     if stage.directory == displaced.directory:
         return f"The script now trains with other settings than the unfinished training in {displaced.directory}."
     return f"The script now trains in {stage.directory}, but the unfinished training is in {displaced.directory}."
-
-
-def _describe_origin(briefing: Briefing) -> str:
-    variables = (os.environ.get(name, "") for name in ("WORLD_SIZE", DIRECTORY_ENV))
-    return "/".join((briefing.job_uid, str(briefing.program_checksum), *variables))
 
 
 # --- Files ---

@@ -74,6 +74,16 @@ class TrainingStage:
     """The script's directory in this attempt, if the stage has returned to an earlier one. It may receive outputs."""
     facts: TrainingFacts | None = None
     """Tell this training from another one with the same identity."""
+    computed_identity: str = ""
+    """The identity that follows from the stage's settings. `identity` is another one if the stage continues one with
+    other settings, or if a training with other facts had it first."""
+    learning_rates: tuple[float, ...] = ()
+    """The rates with which the script has created the optimizers that have made an update."""
+
+    @property
+    def checksum(self) -> str:
+        """The checksum of the stage's framework, directory and settings."""
+        return (self.computed_identity or self.identity).partition("-")[0]
 
 
 @dataclass(frozen=True)
@@ -179,6 +189,10 @@ class Observations:
     """Whether the process has been ended because of `Briefing.must_resume`."""
     other_training: str = ""
     """Says how a training that has begun in the place of the unfinished, restored one differs from it."""
+    has_other_facts: bool = False
+    """Whether it differs only in its `TrainingFacts`, so that `Briefing.accepts_changes` would resume it."""
+    overridden_edit: str = ""
+    """What an edit has changed, such as "other data", if the process was ended because a resume would override it."""
     reports_saves: bool = False
     """Whether an adapter reports each save of the running stage, so that no other change of files is a save."""
     directories: tuple[str, ...] = ()
@@ -226,6 +240,8 @@ class Briefing:
     automatic_resume: AutomaticResume = AutomaticResume.ENABLED
     must_resume: bool = False
     """See `Directive.must_resume`."""
+    accepts_changes: bool = False
+    """See `Directive.accepts_changes`."""
     program_checksum: int = 0
     """See `AgentConfig.program_checksum`."""
     marks: tuple[str, ...] = ()

@@ -42,6 +42,7 @@ from ciuic_operator.model.status import (
 )
 from ciuic_operator.model.world import World
 
+from .other_training import advise_continuation
 from .selection import CheckpointSelection
 
 SETTLE_SECONDS = 10.0
@@ -273,6 +274,8 @@ def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
     if not is_complete or not (any(continued) or world.has_attempt_stepped):
         return resume
     judgment = judge_continued(evidence, findings, remedy)
+    if advice := advise_continuation(world, resume):
+        judgment = judgment._replace(remedy=advice)
     if any(continued) and resume.continued_time is None:
         resume = resume.model_copy(update={"continued_time": timestamp(world.now)})
     is_settled = all(continued) or seconds_since(resume.continued_time, world.now) >= SETTLE_SECONDS

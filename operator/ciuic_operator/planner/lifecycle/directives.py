@@ -334,6 +334,7 @@ def _add_checkpoint_orders(world: World, directive: Directive) -> Directive:
         run_start=status.run_start or 0,
         lineage=merge_attempts(status, run)[-32:],
         automatic_resume=settings.automatic_resume if settings else AutomaticResume.ENABLED,
+        accepts_changes=status.accepts_changes,
         save=snapshot,
         save_seconds=requested_save_seconds(world),
         save_cost_seconds=(get_save_cost_milliseconds(status) or 0) / 1000,

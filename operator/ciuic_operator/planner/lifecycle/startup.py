@@ -83,6 +83,8 @@ def prepare_first_attempt(world: World) -> Plan | None:
     is_own_run = run.owner is not None and run.owner.uid == job.uid  # The job was edited, or its status was deleted.
     if not is_own_run and _needs_new_run(job, run):
         return _start_new_run(world, run, "An earlier job had this name, and checkpoint.run is not set")
+    if status.run_start:
+        return _start_new_run(world, run, "The restart has the option --new-run")
     if is_own_run and status.superseded_attempt and _has_superseded_save(run):
         return _start_new_run(world, run, "A save with the old settings began before the edit was applied")
     if run.manifests or run.refused:

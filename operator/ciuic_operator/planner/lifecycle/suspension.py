@@ -26,7 +26,7 @@ from ciuic_operator.model.plan import (
     make_wait_plan,
     next_attempt,
 )
-from ciuic_operator.model.revision import has_early_edit, list_changed_fields, list_outdated_fields
+from ciuic_operator.model.revision import PROGRAM_FIELDS, has_early_edit, list_changed_fields, list_outdated_fields
 from ciuic_operator.model.status import (
     find_warning,
     join_sentences,
@@ -206,6 +206,8 @@ def retry_failed_job(world: World) -> Plan | None:
     if status.reason == Reason.CHECKPOINTS_LOST:  # The user may have repaired the files.
         status = update_status(status, quarantined=())
     status = _forget_edited_run(status)
+    if _is_new_run_requested(job):
+        status = update_status(_forget_run(status), run_start=job.status.attempt + 1)
     plan = resume_job(world.with_status(status), f"Retrying the failed job because {_describe_retry_request(job)}.")
     if plan.status.state is not State.PENDING:
         return keep_state(world)
@@ -213,14 +215,19 @@ def retry_failed_job(world: World) -> Plan | None:
 
 
 def _forget_edited_run(status: JobStatus) -> JobStatus:
-    """Start over after an early edit.
+    """Start over after an early edit."""
+    return _forget_run(status) if status.has_early_edit else status
 
-    Like a new job, this one then checks its run in the store before it numbers an attempt.
-    """
-    if not status.has_early_edit:
-        return status
+
+def _forget_run(status: JobStatus) -> JobStatus:
+    """Return the status of a job that, like a new one, checks its run in the store before it numbers an attempt."""
     kept = {name: getattr(status, name) for name in KEPT_FIELDS}
     return JobStatus(**kept, superseded_attempt=max(status.attempt, status.superseded_attempt))
+
+
+def _is_new_run_requested(job: Job) -> bool:
+    is_refused = job.status.reason == Reason.RUN_HAS_OTHER_SETTINGS and job.status.attempt > 0
+    return is_refused and job.is_restart_requested and job.restart_options.is_new_run
 
 
 def _is_retry_pending(job: Job) -> bool:
@@ -315,7 +322,8 @@ def _describe_retry_request(job: Job) -> str | None:
     if job.is_restart_requested:
         return "a restart was requested"
     fields = list_changed_fields(job.status.revision, job.revision)
-    if fields and (has_early_edit(job) or not job.status.has_trained):
+    is_refused = job.status.reason == Reason.RUN_HAS_OTHER_SETTINGS  # The edit may undo the one that was refused.
+    if fields and (has_early_edit(job) or is_refused or not job.status.has_trained):
         return f"{', '.join(fields)} changed"
     return None
 
@@ -324,8 +332,11 @@ def _adopt_spec(world: World, plan: Plan) -> Plan:
     """Record the current spec in a plan that resumes the job, and forget what was detected with the old one."""
     if plan.status.state is not State.PENDING:
         return plan
+    status = plan.status
+    if any(field.startswith(PROGRAM_FIELDS) for field in list_outdated_fields(world.job)):
+        status = update_status(status, accepts_changes=False)
     status = update_status(
-        accept_restart_request(world.job, plan.status),
+        accept_restart_request(world.job, status),
         revision=world.job.revision,
         launch_mode=None,
         preflight=None,

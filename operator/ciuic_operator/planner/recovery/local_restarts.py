@@ -17,6 +17,7 @@ from ciuic_api.wire.messages import AgentState, CheckpointUse
 from ciuic_operator.model.plan import Notice, Plan, fail_job, keep_state, make_wait_plan, set_warning
 from ciuic_operator.model.status import find_warning
 from ciuic_operator.model.world import Job, LocalCommand, World
+from ciuic_operator.planner.checkpoints.other_training import SEED_ADVICE
 from ciuic_operator.watchdog.faults import Fault
 
 from .failure_history import record_failure
@@ -156,9 +157,12 @@ def refuse_restart(world: World, status: JobStatus, fault: Fault) -> Plan | None
     if obstacle is Obstacle.IGNORED_CHECKPOINT:
         cause = "The script was ended before its first update, because it had not loaded its checkpoint."
         remedy = RESUME_ADVICE
-        if other_training := get_checkpoint_use(world).other_training:
-            cause = f"{other_training} It was ended before its first update."
+        use = get_checkpoint_use(world)
+        if use.other_training:
+            cause = f"{use.other_training} It was ended before its first update."
             remedy = "Give it the earlier directory and settings again, or start the new training as another run."
+        if use.has_other_facts:
+            remedy = f"{SEED_ADVICE} Start a new training as another run."
         fault = Fault(reason=Reason.RESUME_FAILED, slot=None, cause=cause, remedy=remedy)
         notice = fault.to_notice()
     return fail_job(world, record_failure(world, status, fault), fault.reason, notice)

@@ -57,7 +57,11 @@ def accept_restart_request(job: Job, status: JobStatus) -> JobStatus:
         return status
     options = job.restart_options
     status = update_status(status, handled_restart_request=job.restart_request, next_start_time=None)
-    if options.step is None or status.attempt == 0:  # A new job may have the annotation from a copied manifest.
+    if status.attempt == 0:  # A new job may have the annotation from a copied manifest.
+        return status
+    if options.is_same_run:
+        status = update_status(status, accepts_changes=True)
+    if options.step is None:
         return status
     if options.attempt is not None and (status.run_start or 0) <= options.attempt < status.attempt:
         status = update_status(status, parent=options.attempt)

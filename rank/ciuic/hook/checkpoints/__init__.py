@@ -29,7 +29,7 @@ and knows only parts that come before it:
 Invariants
 ----------
 - No method raises an error in the script, except `restored.fetch_ranges` and `verification.begin_update`, after which
-  it cannot continue correctly.
+  it cannot continue correctly. Only `resume` ends the process.
 - Every wait for the agent has a deadline, after which the script continues.
 """
 
@@ -155,7 +155,7 @@ class CheckpointEvents:
 
         new = NewStage(self.record.briefing, framework, resolved, settings, facts, requested, has_generated_directory)
         checkpoint = self.resume.choose_checkpoint(
-            new, is_trial=is_trial, has_whole_state=has_whole_state, obstacle=obstacle
+            new, requested, is_trial=is_trial, has_whole_state=has_whole_state, obstacle=obstacle
         )
         self.resume.check_other_training(new, requested)
         if checkpoint is not None and can_change_directory:

@@ -1,10 +1,11 @@
 """Decides whether a training may resume from the restored checkpoint, and acts if it starts over instead.
 
-`training_stages` finds the restored stage that a new one continues. `Resume.choose_checkpoint` then has three outcomes:
+`training_stages` finds the restored stage that a new one continues. `Resume.choose_checkpoint` then has four outcomes:
 
 - The stage gets that stage's checkpoint.
 - The stage is *refused* its progress, with a cause and a remedy.
 - The stage is another training. If it begins in the place of an unfinished one, that one is *displaced*.
+- The checkpoint would override an edit of the job. The process ends, and the user chooses.
 
 A script may still load a checkpoint by itself. So a refusal, or a displacement within one directory, is reported only
 when the first step shows that the stage has started over. If the job must resume, the process then ends.
@@ -16,17 +17,22 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
+from typing import NoReturn
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic.protocol.records import Finding
 
-from ..patching import log
+from ..patching import guarded, log
+from ..training_changes import Author
 from ..training_stages import CauseAndRemedy, NewStage, describe_other_training
 from .findings import Findings
 from .paths import is_below, resolve
 from .record import Record
 from .stages import Stages
+
+MAX_LEARNING_RATES = 8
 
 
 class Resume:
@@ -50,6 +56,12 @@ class Resume:
         self._has_checkpoint = False
         self._displaced: TrainingStage | None = None
         """The unfinished stage in whose place the running one is about to train."""
+        self._difference = ""
+        """How the running stage differs in its facts from the one whose checkpoint it would have been given."""
+        self._before_edit: TrainingStage | None = None
+        """The stage that the running one continues for the script, if the job was edited in between."""
+        self._origin = ""
+        """The origin of the running stage. It is recorded only once the edit is known not to be overridden."""
 
     @property
     def is_loading(self) -> bool:
@@ -57,12 +69,66 @@ class Resume:
         return self._has_checkpoint and not self._stages.has_stepped
 
     def choose_checkpoint(
-        self, new: NewStage, *, is_trial: bool, has_whole_state: Callable[[Path], bool], obstacle: CauseAndRemedy | None
+        self,
+        new: NewStage,
+        requested: object,
+        *,
+        is_trial: bool,
+        has_whole_state: Callable[[Path], bool],
+        obstacle: CauseAndRemedy | None,
     ) -> str | None:
         """Return the checkpoint that a new stage may load, and remember the cause if its progress is refused.
 
         The options are those of `checkpoints.begin_stage`.
         """
+        self._difference = ""
+        self._before_edit = None
+        self._origin = new.stage.origin
+        checkpoint = self._find_checkpoint(new, is_trial, has_whole_state, obstacle)
+        if checkpoint is not None and not requested and not self._is_same_training(new):
+            new.separate()
+            return None
+        new.mark_recurred()
+        return checkpoint
+
+    def _is_same_training(self, new: NewStage) -> bool:
+        """Return whether a stage may be the one that saved its checkpoint. End it if an edit has made it another."""
+        previous = new.previous
+        assert previous is not None
+        author, self._difference = new.compare(previous)
+        if author is Author.EDIT and self._difference:
+            self._refuse_edit(self._difference)
+        if author is Author.EDIT and previous.learning_rates:  # The optimizers may not exist yet.
+            self._before_edit = previous
+            new.stage = replace(new.stage, origin=previous.origin, learning_rates=previous.learning_rates)
+        return not self._difference
+
+    @guarded
+    def check_learning_rate(self, optimizer: object) -> None:
+        """Record the rate with which an optimizer was created, and end the process if an edit has changed it.
+
+        Call this before each update. A checkpoint replaces the rates of the optimizer's groups, but not its defaults.
+        """
+        stage = self._stages.current
+        if stage is None or stage.facts is None:
+            return
+        rate = getattr(optimizer, "defaults", {}).get("lr")
+        rates = stage.learning_rates
+        if isinstance(rate, float) and rate not in rates and len(rates) < MAX_LEARNING_RATES:
+            if self._before_edit is not None and self.is_loading:
+                self._refuse_edit(f"the learning rate {rate:g} instead of {' and '.join(f'{old:g}' for old in rates)}")
+            rates = (*rates, rate)
+        if (rates, self._origin) != (stage.learning_rates, stage.origin):
+            self._stages.replace_current(replace(stage, learning_rates=rates, origin=self._origin))
+
+    def _refuse_edit(self, change: str) -> NoReturn:
+        log(f"ending the script, because it trains with {change} since the job was edited")
+        self._record.update(overridden_edit=change)
+        self._end_process()
+
+    def _find_checkpoint(
+        self, new: NewStage, is_trial: bool, has_whole_state: Callable[[Path], bool], obstacle: CauseAndRemedy | None
+    ) -> str | None:
         previous = new.previous
         self.obstacle = new.find_resume_obstacle((*self._record.observations.stages, new.stage)) or obstacle
         self.refusal = None
@@ -116,6 +182,9 @@ class Resume:
         if not briefing.must_resume or not briefing.step:
             return
         self._record.update(has_ignored_checkpoint=True)
+        self._end_process()
+
+    def _end_process(self) -> NoReturn:
         self._record.wait_for_report()
         with suppress(Exception):
             sys.stdout.flush()
@@ -127,10 +196,12 @@ class Resume:
         if displaced is None:
             return
         self._displaced = None
-        cause = describe_other_training(displaced, stage)
-        self._record.update(other_training=cause)
+        cause = describe_other_training(displaced, stage, self._difference)
+        self._record.update(other_training=cause, has_other_facts=bool(self._difference))
         self.refuse_to_start_over()
         remedy = "It starts over. To let it continue, give each start the same output directory and settings."
+        if self._difference:
+            remedy = "It starts over. To let it continue, give each start the same model and data."
         self._findings.add(Finding(cause, remedy, affects_resume=True))
         self._stages.mark_abandoned(displaced)
 

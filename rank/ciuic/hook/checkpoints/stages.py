@@ -95,6 +95,11 @@ class Stages:
         self._record.wait_for_agent(STAGE_TIMEOUT_SECONDS)
         self.has_stepped = False
 
+    def replace_current(self, stage: TrainingStage) -> None:
+        """Report more about the running stage."""
+        with self._record.lock:
+            self._record.update(stages=(*self._record.observations.stages[:-1], stage))
+
     def report_first_step(self, job_step: int) -> None:
         """Report the step at which the running stage or a plain loop has begun, unless that is known."""
         first_steps = self._record.observations.first_steps

@@ -73,6 +73,7 @@ class Verification:
         Raises:
             RuntimeError: The checkpoint that `begin_stage` has returned was loaded with the wrong weights.
         """
+        self._resume.check_learning_rate(optimizer)
         if self._record.is_enabled and (error := self._compare_state(optimizer, model)):
             with passing_errors():
                 raise RuntimeError(f"DeepSeekJob has stopped a resume that would train a wrong model. {error}")

@@ -79,7 +79,7 @@ class Script:
         Return the directory of the checkpoint that was resumed, and the job's step.
         """
         checkpoint = self.events.begin_stage("Trainer", self.base / directory, [setting], **options)
-        stage = TrainingStage(**self.read()["stages"][-1])
+        stage = self.events.record.observations.stages[-1]
         step = self.events.stages.to_job_step(10)
         self.events.report_first_step(step if checkpoint else stage.offset)
         self.events.stages.note_step(step)

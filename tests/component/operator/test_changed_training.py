@@ -1,0 +1,105 @@
+"""Changes the model or the data of a script, with the real operator, a real agent and a real store."""
+
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.component.operator.test_runs import experiment  # noqa: F401
+from tests.support import workloads
+from tests.support.cluster.commands import bind_command
+from tools.processes.waiting import eventually
+
+pytestmark = pytest.mark.suite("components")
+SCRIPT = Path(workloads.__path__[0], "changing_training.py")
+
+
+class Training:
+    def __init__(self, experiment, *, has_store=True):  # noqa: F811
+        self.has_store = has_store
+        self.job, self.pods, self.s3 = experiment.job, experiment.pods, experiment.s3
+        self.output = experiment.directory / "output"
+        self.data = experiment.directory / "data"
+        self.data.write_text("split 1")
+        keys = (f"--from-literal={name}={value}" for name, value in self.s3.environment().items())
+        self.job.kubectl("create", "secret", "generic", "keys", *keys)
+
+    def apply(self, model):
+        s3 = {"endpoint": self.s3.endpoint, "region": "us-east-1"}
+        store = {"path": f"s3://{self.s3.bucket}/runs", "s3": s3, "secretName": "keys"}
+        command = [sys.executable, str(SCRIPT), str(self.output), model, str(self.data)]
+        self.job.apply(nodes=1, command=command, checkpoint=store if self.has_store else {"directory": str(self.output)})
+
+    def run_plugin(self, *arguments):
+        bind_command(sys.executable, self.job.api.kubeconfig)("-m", "ciuic_cli", *arguments, "-n", self.job.namespace)
+
+    async def expect(self, weights, first_step):
+        """Wait until the job trains these weights, and has stored its second save."""
+        line = f"training {weights} from step {first_step}"
+        await eventually(line, lambda: any(line in pod.log for pod in self.pods.agents.values()))
+
+        def is_stored():
+            status = self.job.status()
+            stored = status.get("checkpoints", {}).get("lastCommitted" if self.has_store else "lastSaved", {})
+            is_current = stored.get("attempt") == status["attempt"] and status["state"] == "Running"
+            return is_current and stored["step"] >= first_step + 2
+
+        await eventually("a stored checkpoint", is_stored)
+
+    async def expect_refusal(self, model):
+        await eventually("the refusal", lambda: f"the model {model} instead" in self.job.status()["message"])
+        status = self.job.status()
+        assert (status["state"], status["reason"]) == ("Failed", "RunHasOtherSettings")
+        await eventually(
+            "the pods end", lambda: all(pod["status"]["phase"] != "Running" for pod in self.job.pods().values())
+        )
+
+
+@pytest.mark.parametrize(("has_volume", "has_store"), [(False, True), (True, True), (True, False)])
+async def test_refused_edit_is_undone_accepted_or_starts_a_new_run(experiment, has_volume, has_store):  # noqa: F811
+    training = Training(experiment, has_store=has_store)
+    name = training.job.name
+    training.apply("small")
+    await training.expect("small on split 1", 0)
+
+    training.apply("large")
+    await training.expect_refusal("large")
+    training.apply("small")
+    await training.expect("small on split 1", 2)
+
+    training.apply("large")
+    await training.expect_refusal("large")
+    training.run_plugin("restart", name, "--same-run")
+    await training.expect("small on split 1", 4)
+
+    training.apply("huge")
+    await training.expect_refusal("huge")
+    if not has_volume:
+        shutil.rmtree(training.output)
+    training.run_plugin("restart", name, "--new-run")
+    await training.expect("huge on split 1", 0)
+    training.run_plugin("restart", name, "--force")
+    await training.expect("huge on split 1", 2)
+    assert not has_store or list(training.s3.bucket_path.rglob("*6.a*")), "the earlier run is kept"
+
+
+async def test_script_with_other_data_starts_over_and_its_alert_leads_back(experiment, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("CIUIC_TRUSTED_STORES", experiment.s3.endpoint)  # No pod could read the store for the plugin.
+    training = Training(experiment)
+    training.apply("small")
+    await training.expect("small on split 1", 0)
+    training.data.write_text("split 2")
+    training.run_plugin("restart", training.job.name, "--force")
+    await training.expect("small on split 2", 0)
+
+    def find_advice():
+        remedies = (warning.get("remedy", "") for warning in training.job.status().get("warnings", []))
+        return next((remedy for remedy in remedies if "seed" in remedy), None)
+
+    await eventually("the advice", find_advice)
+    await eventually("its last save", lambda: training.job.status()["checkpoints"]["lastCommitted"]["step"] == 4)
+    (command,) = re.findall("`kubectl deepseek ([^`]*)`", find_advice())
+    training.run_plugin(*command.split())
+    await training.expect("small on split 1", 2)
