@@ -30,7 +30,9 @@ class Training:
         s3 = {"endpoint": self.s3.endpoint, "region": "us-east-1"}
         store = {"path": f"s3://{self.s3.bucket}/runs", "s3": s3, "secretName": "keys"}
         command = [sys.executable, str(SCRIPT), str(self.output), model, str(self.data)]
-        self.job.apply(nodes=1, command=command, checkpoint=store if self.has_store else {"directory": str(self.output)})
+        self.job.apply(
+            nodes=1, command=command, checkpoint=store if self.has_store else {"directory": str(self.output)}
+        )
 
     def run_plugin(self, *arguments):
         bind_command(sys.executable, self.job.api.kubeconfig)("-m", "ciuic_cli", *arguments, "-n", self.job.namespace)
@@ -42,7 +44,7 @@ class Training:
 
         def is_stored():
             status = self.job.status()
-            stored = status.get("checkpoints", {}).get("lastCommitted" if self.has_store else "lastSaved", {})
+            stored = status.get("checkpoints", {}).get("lastCommitted" if self.has_store else "lastCheckpoint", {})
             is_current = stored.get("attempt") == status["attempt"] and status["state"] == "Running"
             return is_current and stored["step"] >= first_step + 2
 
