@@ -5,6 +5,7 @@ Besides the usual fields, the stored job has its `inputs`, its `place` and its `
 such a start also deletes old ones that have nothing to continue.
 """
 
+import dataclasses
 import os
 import secrets
 import shutil
@@ -22,6 +23,7 @@ from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.status.job import JobStatus, State
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_operator.controller.parse_job import parse
+from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Job
 from ciuic_operator.planner.lifecycle.validation import find_spec_problem
 from deepseekjob.cluster.job_summary import JobSummary, get_command, read_status, summarize_job
@@ -144,7 +146,7 @@ def _open_locked(machine: Machine, local_job: LocalJob, directory: RunDirectory,
     job = _parse_job(body)
     if problem := find_spec_problem(job):
         raise ClientError(problem[1])
-    job = replace(job, status=job.status.model_copy(update={"accepts_changes": local_job.is_resume_forced}))
+    job = dataclasses.replace(job, status=update_status(job.status, accepts_changes=local_job.is_resume_forced))
     run = Run(
         machine=machine,
         directory=directory,

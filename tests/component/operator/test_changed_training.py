@@ -1,5 +1,6 @@
 """Changes the model or the data of a script, with the real operator, a real agent and a real store."""
 
+import asyncio
 import re
 import shutil
 import sys
@@ -7,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.component.operator.test_runs import experiment  # noqa: F401
 from tests.support import workloads
 from tests.support.cluster.commands import bind_command
+from tools.processes.kubelet import Pods
+from tools.processes.s3_server import S3Server
 from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("components")
@@ -17,11 +19,11 @@ SCRIPT = Path(workloads.__path__[0], "changing_training.py")
 
 
 class Training:
-    def __init__(self, experiment, *, has_store=True):  # noqa: F811
-        self.has_store = has_store
-        self.job, self.pods, self.s3 = experiment.job, experiment.pods, experiment.s3
-        self.output = experiment.directory / "output"
-        self.data = experiment.directory / "data"
+    def __init__(self, job, pods, s3, directory):
+        self.job, self.pods, self.s3 = job, pods, s3
+        self.has_store = True
+        self.output = directory / "output"
+        self.data = directory / "data"
         self.data.write_text("split 1")
         keys = (f"--from-literal={name}={value}" for name, value in self.s3.environment().items())
         self.job.kubectl("create", "secret", "generic", "keys", *keys)
@@ -59,9 +61,23 @@ class Training:
         )
 
 
+@pytest.fixture
+async def training(operator, job, tmp_path):
+    s3 = S3Server(tmp_path / "s3")
+    s3.start()
+    pods = Pods(job, tmp_path, s3.environment(), None)
+    await operator.start()
+    kubelet = asyncio.create_task(pods.run())
+    yield Training(job, pods, s3, tmp_path)
+    kubelet.cancel()
+    pods.stop()
+    s3.stop()
+    print(job.status(), pods.log())
+
+
 @pytest.mark.parametrize(("has_volume", "has_store"), [(False, True), (True, True), (True, False)])
-async def test_refused_edit_is_undone_accepted_or_starts_a_new_run(experiment, has_volume, has_store):  # noqa: F811
-    training = Training(experiment, has_store=has_store)
+async def test_refused_edit_is_undone_accepted_or_starts_a_new_run(training, has_volume, has_store):
+    training.has_store = has_store
     name = training.job.name
     training.apply("small")
     await training.expect("small on split 1", 0)
@@ -87,9 +103,8 @@ async def test_refused_edit_is_undone_accepted_or_starts_a_new_run(experiment, h
     assert not has_store or list(training.s3.bucket_path.rglob("*6.a*")), "the earlier run is kept"
 
 
-async def test_script_with_other_data_starts_over_and_its_alert_leads_back(experiment, monkeypatch):  # noqa: F811
-    monkeypatch.setenv("CIUIC_TRUSTED_STORES", experiment.s3.endpoint)  # No pod could read the store for the plugin.
-    training = Training(experiment)
+async def test_script_with_other_data_starts_over_and_its_alert_leads_back(training, monkeypatch):
+    monkeypatch.setenv("CIUIC_TRUSTED_STORES", training.s3.endpoint)  # No pod could read the store for the plugin.
     training.apply("small")
     await training.expect("small on split 1", 0)
     training.data.write_text("split 2")
