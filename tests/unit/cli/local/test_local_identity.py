@@ -71,6 +71,8 @@ def test_name_is_safe_to_repeat_and_other_words_need_resume(status: Json) -> Non
     forced = start("python train.py --rate 2", resume="job")
     assert (forced.job.uid, forced.job.status.state) == (first.job.uid, State.SUSPENDED)
     assert forced.program_checksum != first.program_checksum
+    assert forced.job.status.accepts_changes
+    assert not start("python train.py --rate 2", name="job").job.status.accepts_changes
 
 
 @pytest.mark.parametrize(
