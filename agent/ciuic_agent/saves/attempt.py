@@ -122,9 +122,9 @@ class Attempt:
         self._resume = ResumeObserver(self._loaded, directive.slot * config.ranks_per_node) if self._loaded else None
         self.ranges: RangeServer | None = None
         plans = [item for item in (self._own, automatic) if item is not None]
-        if any(item.list_remote() for item in plans):
+        if any(item.list_on_demand(disk.journal.unfetched) for item in plans):
             parent = Path(automatic.root) / STATE_PREFIX if automatic else disk.get_own_dir(disk.base)
-            self.ranges = RangeServer(plans, parent / "ranges")
+            self.ranges = RangeServer(plans, parent / "ranges", disk.journal.unfetched)
         self._coordinator = None
         if directive.slot == 0:
             pods: list[WatcherEndpoint] = [
@@ -225,6 +225,7 @@ class Attempt:
             workspace=config.working_directory or "",
             persistent_paths=config.persistent_paths,
             project=config.project,
+            has_store=config.store is not None,
             pending_directories=own.list_checkpoint_paths() if own and self.restore.deferred else (),
         )
 
@@ -478,14 +479,21 @@ class Attempt:
             other_training=max((record.other_training for record in processes.observations), default=""),
             has_other_facts=any(record.has_other_facts for record in processes.observations),
             overridden_edit=max((record.overridden_edit for record in processes.observations), default=""),
-            unprotected_save=self._unprotected_saves.find_abandoned(
-                processes.observations,
-                watcher.activity.steps,
-                time.monotonic(),
-                has_ended=watcher.ending is not None,
-                has_succeeded=watcher.ending is Ending.SUCCEEDED,
-            ),
+            unprotected_save=self._find_unprotected_save(processes),
             has_no_outputs=self.has_left_nothing,
+        )
+
+    def _find_unprotected_save(self, processes: ProcessObserver) -> str:
+        """Return the first save that is lost with the pod. With a store, each is a checkpoint or a result."""
+        if self._config.store is not None:
+            return ""
+        ending = self.watcher.ending
+        return self._unprotected_saves.find_abandoned(
+            processes.observations,
+            self.watcher.activity.steps,
+            time.monotonic(),
+            has_ended=ending is not None,
+            has_succeeded=ending is Ending.SUCCEEDED,
         )
 
     def _check_later_saves(self, processes: ProcessObserver) -> list[Finding]:

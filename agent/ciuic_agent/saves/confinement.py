@@ -8,7 +8,7 @@ can thus tell what a script has reported from what only the store says.
 Invariants:
 
 - A restore writes only below `checkpoint.directory`, the workspace, a signed directory, or one that this pod's
-  script has reported.
+  script has reported. The directory `/` stands only for the files that are directly in it.
 - A local run has a key of its own, which a new machine lacks. It may also restore below its project directory, but
   replaces a file only in a signed directory.
 - It creates a link that leads elsewhere, such as to a base model, only if the script had created the same link.
@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from ciuic_agent.checkpoints.source import RestoreRefusedError
-from ciuic_agent.saves.patterns import is_within_any
+from ciuic_agent.saves.patterns import is_top_level, is_within_any
 from ciuic_agent.saves.plan import RestorePlan
 from ciuic_api.moved_paths import move_path
 from ciuic_store.manifest import DamagedCheckpointError
@@ -92,7 +92,7 @@ def confine_plan(
             )
     roots = [plan.root] if is_automatic else directories
     for path in (plan.name or plan.root, *plan.files):
-        if not is_within_any(path, roots):
+        if not is_within_any(path, roots) and not ("/" in roots and is_top_level(path)):
             raise DamagedCheckpointError(f"its file {path} is outside the checkpoint")
     for path, file in plan.files.items():
         way = path if file.entry.version.link else path.rpartition("/")[0]  # A link can take the place of a directory.

@@ -43,7 +43,7 @@ from ciuic_agent.host import get_host
 from ciuic_agent.interpreter import get_ready_marker
 from ciuic_agent.ranks.caches import list_own_caches
 from ciuic_agent.saves.file_policy import Evidence
-from ciuic_agent.saves.patterns import find_container, find_match, is_within, is_within_any
+from ciuic_agent.saves.patterns import find_container, find_match, is_top_level, is_within, is_within_any
 from ciuic_agent.saves.rules import UNKNOWN_VOLUME
 from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
@@ -199,7 +199,7 @@ class Disk:
             if Path(directory).is_dir():
                 self.load_journal(self._config.job_uid)
         roots = self.journal.roots
-        root = self._find_directory(directory)
+        root = next((root for root in roots if is_within(directory, root)), None)
         if root is None:
             root = directory
             if self.host.creates_directories:
@@ -270,20 +270,22 @@ class Disk:
         return not directory or not is_within(root, os.path.realpath(directory))
 
     def is_empty(self, directory: str, since_ns: float = math.inf) -> bool:
+        if directory == "/":
+            return False
         with suppress(OSError):
             files = self._walk(directory, directory).files  # It may not be a root yet.
             return all(version.modified_ns >= since_ns for version in files.values())
         return False
 
     def _find_directory(self, path: str) -> str | None:
-        return next((root for root in tuple(self.journal.roots) if is_within(path, root)), None)
+        return _find_root(path, tuple(self.journal.roots))
 
     def list_roots(self) -> list[str]:
         return [*self.journal.roots, *filter(None, [self.workspace])]
 
     def find_root(self, path: str) -> str | None:
         """Return the checkpoint directory that contains a path, or else the workspace if that does."""
-        return next((root for root in self.list_roots() if is_within(path, root)), None)
+        return _find_root(path, self.list_roots())
 
     def is_persistent(self, path: str) -> bool:
         """Return whether a path is on a disk that outlives the pod."""
@@ -478,6 +480,11 @@ class Disk:
     def has_room(self, copy_bytes: int, save_bytes: int) -> bool:
         """Return whether the script could still save twice after a copy. It may write a save before it deletes one."""
         return self.measure_free_bytes(is_exact=True) - copy_bytes >= 2 * save_bytes
+
+
+def _find_root(path: str, roots: Sequence[str]) -> str | None:
+    top = "/" if "/" in roots and is_top_level(path) else None
+    return next((root for root in roots if is_within(path, root)), top)
 
 
 def find_state_dir(root: str, job_uid: str) -> Path:

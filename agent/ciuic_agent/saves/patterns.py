@@ -32,6 +32,11 @@ def is_within_any(path: str, directories: Iterable[str]) -> bool:
     return any(is_within(path, directory) for directory in directories)
 
 
+def is_top_level(path: str) -> bool:
+    """Return whether a normalized path is directly in `/`. As the directory of a save, that contains nothing else."""
+    return path.rfind("/") == 0
+
+
 def is_pointer(path: str) -> bool:
     """Return whether a file only names the newest checkpoint."""
     return _POINTER_FILES.search(path) is not None

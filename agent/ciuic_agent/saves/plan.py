@@ -40,11 +40,22 @@ from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.locations import Download, Fetcher, Location, Opener
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
-from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileEntry, FileRole, SaveKind, SaveRecord, apply_version
+from ciuic_store.parts import (
+    NO_CHECKPOINT,
+    CheckpointPart,
+    FileEntry,
+    FileRole,
+    SaveKind,
+    SaveRecord,
+    apply_version,
+    list_older_numbered_saves,
+)
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.volume_watch import watch_volume
 
 MIN_LINK_BYTES = 2**20
+AWAITED_LOOP_SAVES = 2
+"""A loop that rejects its newest save must find the one before it."""
 
 
 class RestoredFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,6 +69,8 @@ class RestoredFile(msgspec.Struct, frozen=True, kw_only=True):
     """An intact copy in this pod."""
     is_remote: bool = False
     """Whether the file is downloaded only when a rank asks for it."""
+    is_older_loop_save: bool = False
+    """Whether it is a large file such as `epoch-3.pt`, which several later saves of a plain loop have followed."""
     is_of_update: bool = False
     """Whether only an update of the checkpoint has this version."""
 
@@ -107,6 +120,11 @@ class RestorePlan:
         """Return the files of which ranks fetch only the parts that they need."""
         return [path for path, file in self.files.items() if file.is_remote]
 
+    def list_on_demand(self, unfetched: Container[str]) -> list[str]:
+        """Return the remote files, and the older saves that a loop may load before they have arrived."""
+        older = (path for path, file in self.files.items() if file.is_older_loop_save and path in unfetched)
+        return [*self.list_remote(), *older]
+
     def check_room(self, free_bytes: int) -> tuple[Finding, ...]:
         """Return a warning if the files that are still missing need more than `free_bytes`."""
         needed_bytes = 0
@@ -147,6 +165,8 @@ class RestorePlan:
 
     def is_large_older_save(self, path: str) -> bool:
         """Return whether a restart need not wait for a file, such as the optimizer in a Trainer's `checkpoint-100`."""
+        if self.files[path].is_older_loop_save:
+            return True
         save = find_container(path, self.saves)
         if save is None or self.saves[save].kind is not SaveKind.FRAMEWORK or self.is_required(path):
             return False
@@ -189,7 +209,7 @@ class RestorePlan:
     def list_other_roots(self) -> list[str]:
         """Return the directories of the files outside the root, the directories of the stages and the workspace."""
         roots = [self.root, *self.list_stage_directories(), *filter(None, [self.workspace])]
-        return sorted({path.rpartition("/")[0] for path in self.files if not is_within_any(path, roots)})
+        return sorted({path.rpartition("/")[0] or "/" for path in self.files if not is_within_any(path, roots)})
 
 
 def open_stored(
@@ -239,6 +259,7 @@ def build_plan(
     for writer, part in sorted(parts.items(), key=lambda item: (volume.isdisjoint(item[1].slots), item[0])):
         is_on_volume = not volume.isdisjoint(part.slots) if has_same_topology else 0 in volume
         older = {name: save for name, save in part.saves.items() if save.kind >= SaveKind.DECLARED}
+        older_loop_saves = _list_older_loop_saves(config, part)
         if is_on_volume or writer == 0:
             directories = _relocate_directories(part, root, with_saves=is_on_volume) | directories
         for name, entry in part.files.items():
@@ -248,14 +269,21 @@ def build_plan(
             if not is_own and (is_only_for_writer or _is_in_older_save(part, older, name)):
                 continue
             is_foreign = has_same_topology and not is_own and not entry.version.link
-            is_remote = is_foreign and _can_fetch_later(config, first, name)
+            is_older = name in older_loop_saves and entry.version.size_bytes > BLOCK_BYTES
+            is_remote = (is_older and not is_own) or (is_foreign and _can_fetch_later(config, first, name))
             path = os.path.normpath(os.path.join(root, name))  # noqa: PTH118 - `Path` is too slow for many files
             is_newer = path in files and first.prefers_newest and entry.step > files[path].entry.step
             if path not in files or is_newer or (is_outside and is_own):
                 saved = saved_parts[writer].files.get(name) if writer in saved_parts else None
                 is_of_update = saved is None or saved.version != entry.version or saved.crc32s not in ((), entry.crc32s)
                 files[path] = RestoredFile(
-                    entry=entry, slot=writer, name=name, is_own=is_own, is_remote=is_remote, is_of_update=is_of_update
+                    entry=entry,
+                    slot=writer,
+                    name=name,
+                    is_own=is_own,
+                    is_remote=is_remote,
+                    is_older_loop_save=is_older,
+                    is_of_update=is_of_update,
                 )
 
     stages = _relocate_stages(first, own_part, root)
@@ -298,6 +326,15 @@ def _is_in_older_save(part: CheckpointPart, saves: Mapping[str, SaveRecord], nam
     if save is None or save in part.kept or part.files[name].role is FileRole.SAVE:
         return False
     return save != name or saves[save].kind is SaveKind.FRAMEWORK
+
+
+def _list_older_loop_saves(config: AgentConfig, part: CheckpointPart) -> set[str]:
+    """Return the numbered files that a restart need not wait for, of a loop that saves to its pod's own disk."""
+    if not part.has_discovered_root or not config.startup_hook or is_within_any(part.root, config.persistent_paths):
+        return set()
+    observed = {name: save for name, save in part.saves.items() if save.kind is SaveKind.OBSERVED}
+    older = list_older_numbered_saves(observed, AWAITED_LOOP_SAVES).difference(part.kept)
+    return {name for name in older if not _is_outside_directories(part, name)}
 
 
 def _relocate_stages(first: CheckpointPart, own: CheckpointPart, root: str) -> tuple[TrainingStage, ...]:
@@ -385,11 +422,11 @@ def create_files(files: Mapping[Path, RestoredFile], fetcher: Fetcher, *, may_li
 class RangeServer:
     """Answers the requests of `restored.fetch_ranges` with sparse files, which are kept for the next restart."""
 
-    def __init__(self, plans: Sequence[RestorePlan], directory: Path) -> None:
+    def __init__(self, plans: Sequence[RestorePlan], directory: Path, unfetched: Container[str] = ()) -> None:
         """The script loads the last of `plans`."""
         self._part = plans[-1].part
         self._directory = directory
-        self.files = {path: plan for plan in plans for path in plan.list_remote()}
+        self.files = {path: plan for plan in plans for path in plan.list_on_demand(unfetched)}
         self._fetched: dict[str, set[tuple[int, int]]] = {}
 
     def reuse(self, earlier: "RangeServer | None") -> None:

@@ -20,6 +20,7 @@ from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Save, Scope, Trai
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.saves import file_policy, ownership, rules
+from ciuic_agent.saves.companions import Companions
 from ciuic_agent.saves.confinement import PathSigner
 from ciuic_agent.saves.coordinator import Assignment, Orders, Proposal
 from ciuic_agent.saves.databases import DatabaseBackups
@@ -103,6 +104,7 @@ class Watcher:
         ownership.continue_records(disk, self.tracker)
         self.tracker.unfetched = disk.journal.unfetched
         self.stages = {stage.identity: stage for stage in plan.stages} if plan else {}
+        self._companions = Companions(disk, {} if self.stages else known)
         self.newest = plan.part if plan and plan.checkpoint else None
         """A part of the last checkpoint that was taken or restored."""
         self.name = plan.name if plan else ""
@@ -191,7 +193,9 @@ class Watcher:
         ending = self.ending
         orders = self.orders
         tracker.delayed = set(map(disk.expand, orders.delayed))
+        read_after_ns = time.time_ns()
         before = processes.read_activity(has_exited=ending is not None)
+        self._companions.note_steps(before.steps, read_after_ns)
         self._open_directories(before)
         is_idle = before.reports_saves and before.saves == self.activity.saves and ending is None
         is_due = is_forced or not is_idle or self._clock() - tracker.scan.now > FRAMEWORK_SCAN_SECONDS
@@ -199,6 +203,9 @@ class Watcher:
         after = before
         reports = self._list_reports()
         if is_due:
+            for save in reports if ending is not None else ():  # It may be undone, and then never be offered.
+                self._collect_companions(save.paths, save.observed_step)
+            self._companions.drop_unfit(before.written)
             listing = disk.list_files()
             may_be_open = ending is None and (is_forced or tracker.may_have_open_files(listing))
             open_files = processes.list_open_files(disk.find_root) if may_be_open else {}
@@ -257,6 +264,12 @@ class Watcher:
             written=tuple(map(disk.shorten, before.written)) if ending is not None else (),
             unfinished=tuple(map(disk.shorten, disk.journal.unfinished)) if is_cut_off else (),
         )
+
+    def _collect_companions(self, paths: Sequence[str], step: int | None) -> None:
+        """Own the small files beside the save of a plain loop, which the hook does not report."""
+        if step is not None and self._config.store is not None and not self.activity.stages:
+            sizes_bytes = {size for report in self._list_reports() for size in report.sizes_bytes}
+            self._companions.collect(paths, step, sizes_bytes)
 
     def _adopt_inputs_with_new_modes(self) -> None:
         """After `chmod +x`, an uploaded file is no longer what a new pod would get."""
@@ -418,8 +431,9 @@ class Watcher:
             if self.processes is None:
                 return None
             self._open_directories(self.activity, save.paths)
-            self._scan(self.processes, is_forced=True)
             paths = list(map(disk.expand, save.paths))
+            self._collect_companions(paths, save.observed_step)
+            self._scan(self.processes, is_forced=True)
             saved = self.tracker.select_save(paths)
             matches = {name for match in self._list_matches() for name in match.names}
             files, unfinished = self.tracker.describe_files(saved, proposal.checkpoint.step, matches)

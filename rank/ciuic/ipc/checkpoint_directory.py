@@ -109,6 +109,8 @@ class Save:
     """The part of the training that a resume from this save is known to lose."""
     later_saves: int | None = None
     """How many more saves the directory will hold at its fullest, if the framework knows."""
+    sizes_bytes: tuple[int, ...] = ()
+    """The sizes of the files of an undeclared save, by which the agent finds them under other names."""
 
     @property
     def known_step(self) -> int:
@@ -260,6 +262,7 @@ class Briefing:
     """See `AgentConfig.persistent_paths`."""
     project: str = ""
     """See `AgentConfig.project`."""
+    has_store: bool = False
 
 
 def list_stage_directories(stages: Iterable[TrainingStage]) -> list[str]:

@@ -48,7 +48,7 @@ async def test_ranks_that_write_outlast_the_grace_period_until_the_deadline_of_t
     assert report.ranks[0].exit_code == -9
 
 
-async def test_only_the_save_that_the_command_leaves_behind_is_named(
+async def test_only_the_save_that_is_left_behind_without_a_store_is_named(
     agent_server: FakeAgentServer, new_agent: NewAgent, tmp_path: Path
 ) -> None:
     home = tmp_path / "home"

@@ -54,7 +54,10 @@ def check_checkpoint_unused(world: World, status: JobStatus) -> Detection:
 
 
 def remember_unprotected_save(world: World, status: JobStatus) -> JobStatus:
-    """Record the first save that is lost with its pod, so that its warning outlives the attempt and the job's end."""
+    """Record the first save that is lost with its pod, so that its warning outlives the attempt and the job's end.
+
+    Only a job without a store has such saves.
+    """
     paths = [use.unprotected_save for use in world.checkpoint_uses if use.unprotected_save]
     if status.unprotected_save is not None or not paths:
         return status
@@ -71,7 +74,7 @@ def check_findings(world: World, status: JobStatus) -> Detection:
     have_all_trained = len(uses) == world.job.nodes and world.has_attempt_stepped
     if not findings and not have_all_trained and status.unprotected_save == world.job.status.unprotected_save:
         return KEEP
-    if status.unprotected_save is not None:
+    if status.unprotected_save is not None and not world.job.has_store:
         findings.insert(0, _describe_unprotected_save(world, status.unprotected_save))
     if not findings:
         return None
@@ -84,14 +87,10 @@ def check_findings(world: World, status: JobStatus) -> Detection:
 
 
 def _describe_unprotected_save(world: World, path: str) -> Finding:
-    checkpoint = world.job.spec.checkpoint
-    if world.job.spec.code is not None:
-        remedy = f"Save below the working directory, {WORKSPACE_PATH}, or on a mounted volume."
-    elif checkpoint is not None and checkpoint.directory is not None:
-        remedy = f"Save below {checkpoint.directory}, or on a mounted volume."
-    else:
-        remedy = "Set checkpoint.directory to the directory in which the script saves, or save on a mounted volume."
-    return Finding(f"The script has saved {path}, which the job does not store. It is lost with the pod.", remedy)
+    cause = f"The script has saved {path}, which the job does not store. It is lost with the pod."
+    if world.job.nodes > 1:
+        cause += " The other pods do not get it, so the ranks may restart at different steps."
+    return Finding(cause, "Set checkpoint.path, or save on a volume that all pods mount.")
 
 
 def check_automatic_saves(world: World, status: JobStatus) -> Notice | None:
@@ -149,9 +148,7 @@ def _describe_remedy(world: World) -> str:
     if checkpoint is None or checkpoint.directory is None:
         if world.job.spec.code is not None:
             return f"Make the script save its state below the working directory, {WORKSPACE_PATH}, and load it again."
-        return (
-            "Unless the script uses a supported framework, set checkpoint.directory to the directory in which it saves."
-        )
+        return "Unless the script saves with PyTorch, set checkpoint.directory to the directory in which it saves."
     remedy = f"Check that the script saves below {checkpoint.directory}"
     if checkpoint.pattern is not None:
         remedy += f", with names that match {checkpoint.pattern}"

@@ -24,7 +24,8 @@ and knows only parts that come before it:
 - `resume` decides which training this is, and whether it may resume.
 - `loads` reports loads and their errors, and `verification` compares a resume with its save.
 - `saves` reports open and finished saves, and `nesting` hides those within another save.
-- `unprotected_saves` reports the script's own saves that are lost with the pod, and `exports` finds an export's files.
+- `loop_saves` has a plain loop's save stored where the script puts it.
+- `unprotected_saves` reports the other saves that are lost with the pod, and `exports` finds an export's files.
 
 Invariants
 ----------
@@ -50,6 +51,7 @@ from .directories import Directories
 from .exports import Exports
 from .findings import Findings
 from .loads import Loads
+from .loop_saves import LoopSaves
 from .nesting import Nesting
 from .paths import PathLike, resolve
 from .record import Record
@@ -79,6 +81,7 @@ class CheckpointEvents:
         self.verification = Verification(self.record, self.stages, self.resume, self.loads)
         self.saves = Saves(self.record, self.stages, self.directories, self.findings, self.verification)
         self.nesting = Nesting()
+        self.loop_saves = LoopSaves(self.record, self.stages, self.directories, self.verification, self.saves)
         self.unprotected_saves = UnprotectedSaves(self.record, self.directories, self.nesting, self.verification)
         self.exports = Exports(self.record, self.directories, self.unprotected_saves)
 
@@ -87,11 +90,13 @@ class CheckpointEvents:
         self.record.reset()
         self.findings.reset()
         self.stages.reset()
+        self.directories.reset()
         self.resume.reset()
         self.loads.reset()
         self.verification.reset()
         self.saves.reset()
         self.nesting.reset()
+        self.loop_saves.reset()
         self.unprotected_saves.reset()
 
     # --- Stages ---
@@ -254,9 +259,13 @@ class CheckpointEvents:
                 discovered.
             content: The object that is saved, if it is known. No digest is taken if it is much smaller than the model.
         """
-        if not self.record.is_enabled:
-            return
         path = resolve(path)
+        if not self.record.is_enabled:
+            if self.stages.has_stepped:
+                self.unprotected_saves.log_unshared_save(path, content)
+            return
+        if not names_directory and not self.nesting.is_within_save:
+            self.loop_saves.begin_save(path, content)
         self.unprotected_saves.begin_save(path, names_directory=names_directory, content=content)
         self.saves.begin(path, names_directory=names_directory, content=content)
 

@@ -5,23 +5,26 @@ There are three sets of directories, and each contains the one before it:
 - *Checkpoint* directories are the job's `checkpoint.directory`, those of the stages, and those discovered around saves.
 - *Watched* directories add the mirrored working directory. The agent gets reports only about paths in them.
 - *Protected* directories add the persistent volumes.
+
+The files that `loop_saves.py` *claims* are watched too, but nothing else in their directories is.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from ciuic.ipc.checkpoint_directory import list_stage_directories
 from ciuic.protocol.variables import DIRECTORY_ENV
 
 from ..patching import guarded
-from .paths import PathLike, is_below, resolve
+from .paths import PathLike, is_below, resolve, resolve_parent
 from .record import MAX_ENTRIES, STAGE_TIMEOUT_SECONDS, Record
 from .stages import Stages
 
 MAX_WRITTEN = 256
+MAX_CLAIMED_DIRECTORIES = 32
 
 
 class Directories:
@@ -30,38 +33,76 @@ class Directories:
     def __init__(self, record: Record, stages: Stages) -> None:
         self._record = record
         self._stages = stages
+        self.reset()
+
+    def reset(self) -> None:
+        self._discovered: tuple[str, ...] = ()
+        self._claims: dict[str, str] = {}
+        """The directory that the agent watches for each claimed file, the oldest claim first."""
 
     @property
     def has_unwatched_saves(self) -> bool:
         """Whether a plain loop on one machine saves without any directory that the agent watches."""
         is_on_machine = "/" in self._record.briefing.persistent_paths
-        return is_on_machine and not self._stages.is_running and not self._list_watched()
+        return is_on_machine and not self._stages.is_running and not self.list_watched()
 
     def is_watched(self, path: str) -> bool:
-        """Return whether a resolved path is in a checkpoint directory or in the mirrored working directory."""
-        return is_below(path, self._list_watched())
+        """Return whether a resolved path is claimed, in a checkpoint directory or in the mirrored working directory."""
+        return path in self._claims or is_below(path, self.list_watched())
+
+    def is_in_protected_directory(self, path: str) -> bool:
+        return is_below(path, self.list_protected())
 
     def list_protected(self) -> list[str]:
         """Return the resolved directories whose files outlive the pod."""
-        return [*self._list_watched(), *map(resolve, self._record.briefing.persistent_paths)]
+        return [*self.list_watched(), *self.list_persistent()]
+
+    def list_persistent(self) -> list[str]:
+        return list(map(resolve, self._record.briefing.persistent_paths))
 
     def discover(self, save: str) -> None:
         """Add a checkpoint directory around the resolved path of a save, unless the job or the stage has one."""
         if is_below(save, self._list_checkpoint_directories()):
             return
         directory = resolve(_choose_directory(Path(save)))
-        known = self._record.observations.directories
         if os.environ.get(DIRECTORY_ENV) or self._stages.directory:
             return
-        if not is_below(directory, self._list_checkpoint_directories()) and len(known) < MAX_ENTRIES:
-            self._record.update(directories=(*known, directory))
+        if not is_below(directory, self._list_checkpoint_directories()) and len(self._discovered) < MAX_ENTRIES:
+            self._discovered += (directory,)
+            self._record.update(directories=self._list_reported())
             self._record.wait_for_agent(STAGE_TIMEOUT_SECONDS)
+
+    @property
+    def has_claims(self) -> bool:
+        return bool(self._claims)
+
+    def list_claims_below(self, path: str) -> list[str]:
+        return [claim for claim in list(self._claims) if claim == path or claim.startswith(f"{path}/")]
+
+    def claim(self, *paths: str, released: Iterable[str] = ()) -> None:
+        """Have the agent watch single files by their resolved paths, in place of the `released` ones."""
+        with self._record.lock:
+            known = self._record.observations.directories
+            for path in released:
+                self._claims.pop(path, None)
+            for path in paths:
+                directory = _choose_directory(Path(path))
+                self._claims[path] = str(directory.parent if directory == Path(path) else directory)
+            self._claims = dict(list(self._claims.items())[-MAX_WRITTEN:])
+            directories = self._list_reported()
+            self._record.update(directories=directories, written=self.list_written_with(paths))
+        if not set(directories).issubset(known):
+            self._record.wait_for_agent(STAGE_TIMEOUT_SECONDS)
+
+    def _list_reported(self) -> tuple[str, ...]:
+        """The agent takes the last directory for the main one, which must not change with each temporary file."""
+        claimed = list(dict.fromkeys(self._claims.values()))[-MAX_CLAIMED_DIRECTORIES:]
+        return (*(directory for directory in reversed(claimed) if directory not in self._discovered), *self._discovered)
 
     @guarded
     def report_written(self, *paths: PathLike) -> None:
         """Report those of the paths that are in a watched directory as written by the job."""
-        # A path may itself be a link, so only its directory is resolved.
-        absolute = (str(path.absolute().parent.resolve() / path.name) for path in map(Path, paths))
+        absolute = map(resolve_parent, paths)
         with self._record.lock:
             written = self.list_written_with(list(filter(self.is_watched, absolute)))
             if self._record.is_enabled and written != self._record.observations.written:
@@ -72,12 +113,11 @@ class Directories:
         return tuple(dict.fromkeys((*self._record.observations.written, *paths)))[-MAX_WRITTEN:]
 
     def _list_checkpoint_directories(self) -> list[str]:
-        observations = self._record.observations
-        stage_directories = list_stage_directories(observations.stages)
-        directories = (os.environ.get(DIRECTORY_ENV), *stage_directories, *observations.directories)
+        stage_directories = list_stage_directories(self._record.observations.stages)
+        directories = (os.environ.get(DIRECTORY_ENV), *stage_directories, *self._discovered)
         return [resolve(directory) for directory in directories if directory]
 
-    def _list_watched(self) -> list[str]:
+    def list_watched(self) -> list[str]:
         workspace = self._record.briefing.workspace
         return self._list_checkpoint_directories() + ([resolve(workspace)] if workspace else [])
 

@@ -69,7 +69,8 @@ class Loads:
         if not (self._restored.path or self._record.briefing.step) or len(loaded) >= MAX_ENTRIES:
             return False
         path = resolve(path)
-        is_new = path not in loaded and (self._directories.is_watched(path) or self._restored.contains(path))
+        is_saved = path in self._record.briefing.saved_steps or self._restored.contains(path)
+        is_new = path not in loaded and (is_saved or self._directories.is_watched(path))
         if is_new:
             self._record.update(loaded=(*loaded, path))
         return is_new

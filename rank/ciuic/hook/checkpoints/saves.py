@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 from ciuic.ipc.attempt_directory import Fact, get_attempt_dir
 from ciuic.ipc.checkpoint_directory import Save, Scope
@@ -162,6 +163,9 @@ class Saves:
                 return
             job_step = None if step is None else self._stages.to_job_step(step)
             save = replace(begun, scope=scope, step=job_step, kept=tuple(map(resolve, kept)), later_saves=later_saves)
+            if not save.is_declared:
+                with suppress(OSError):
+                    save = replace(save, sizes_bytes=(Path(path).stat().st_size,))
             if scope is Scope.FILES and self.last is not None and self._is_in_saved_step():
                 save = _combine_saves(self.last, save)
             save = replace(save, finished_at=time.monotonic(), defect=Finding(*defect) if defect else None)
@@ -172,6 +176,17 @@ class Saves:
         if open_saves and scope is not Scope.FILES:
             # A later asynchronous save is already running, and it will replace the pointer files of this one.
             self._record.wait_for_agent(SAVE_TIMEOUT_SECONDS)
+
+    def rename_files(self, moved: Mapping[str, str | None]) -> None:
+        """Give the files of a save that the next step has yet to end their new paths. None takes a file out of it."""
+        with self._record.lock:
+            save = self.last
+            if save is None or not self._is_in_saved_step() or moved.keys().isdisjoint(save.paths):
+                return
+            if paths := tuple(filter(None, (moved.get(path, path) for path in save.paths))):
+                self._record.update(save=replace(save, path=moved.get(save.path, save.path) or paths[0], paths=paths))
+            else:
+                self._record.update(save=None, digest=None)
 
     @guarded
     def note_failure(self, path: PathLike) -> None:
@@ -195,4 +210,5 @@ class Saves:
 def _combine_saves(first: Save, second: Save) -> Save:
     """Return the save that two calls in one step make. The first declared path names it."""
     save = second if second.is_declared and not first.is_declared else first
-    return replace(save, paths=tuple(dict.fromkeys((*first.paths, *second.paths)))[:MAX_ENTRIES])
+    paths = tuple(dict.fromkeys((*first.paths, *second.paths)))[:MAX_ENTRIES]
+    return replace(save, paths=paths, sizes_bytes=(*first.sizes_bytes, *second.sizes_bytes)[:MAX_ENTRIES])

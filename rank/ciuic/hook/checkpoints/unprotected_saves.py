@@ -1,20 +1,23 @@
 """Reports the models that a script saves outside all protected directories, where they are lost with the pod.
 
-This is usually a plain loop's own `torch.save`, around which no directory is discovered. The report has the file's
-inode, so that the agent can follow a rename. The agent warns unless the script moves the file to a protected place.
+These are the saves that `loop_saves.py` has not claimed, such as an export under a framework. The report has the file's
+inode, so that the agent can follow a rename. Without a store, the agent warns unless the script moves the file to a
+protected place.
 """
 
 from __future__ import annotations
 
+import os
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from ciuic.ipc.checkpoint_directory import UnprotectedSave
 
-from ..patching import guarded
+from ..patching import guarded, log
 from .directories import Directories
 from .nesting import Nesting
-from .paths import is_below, resolve
+from .paths import resolve
 from .record import Record
 from .verification import Verification
 
@@ -34,18 +37,35 @@ class UnprotectedSaves:
     def reset(self) -> None:
         self._open: set[str] = set()
         """The open saves of a model outside all protected directories."""
+        self._has_logged = False
 
     def is_unprotected(self, path: str) -> bool:
         """Return whether a resolved path is lost with the pod.
 
         The parts of another save, such as an automatic one, do not count.
         """
-        return not self._nesting.is_within_save and not is_below(path, self._directories.list_protected())
+        if self._nesting.is_within_save:
+            return False
+        return not self._directories.is_watched(path) and not self._directories.is_in_protected_directory(path)
 
     def begin_save(self, path: str, *, names_directory: bool, content: object) -> None:
         """Remember a save to a resolved path, if it is unprotected and writes a checkpoint or a model."""
         if self.is_unprotected(path) and (names_directory or self._verification.state.is_model(content)):
             self._open.add(path)
+
+    def log_unshared_save(self, path: str, content: object) -> None:
+        """Say once that the other pods will lack a save, in a job without `checkpoint`, whose agent takes no reports."""
+        has_other_pods = os.environ.get("WORLD_SIZE") != os.environ.get("LOCAL_WORLD_SIZE")
+        if self._has_logged or not has_other_pods or not isinstance(content, Mapping):
+            return
+        with suppress(OSError):
+            if Path(path).parent.stat().st_dev == Path("/").stat().st_dev:
+                self._has_logged = True
+                log(
+                    f"{path} is on this pod's own disk, and the job has no checkpoint path. If the script resumes from"
+                    " it, the ranks may restart at different steps. Set the label ciuic.io/checkpoint-path, or save on"
+                    " a volume that all pods mount."
+                )
 
     def finish_save(self, path: str) -> None:
         """Report a save that `begin_save` has remembered."""

@@ -27,13 +27,18 @@ from tests.support.builders import (
 
 
 def observe(
-    before: JobStatus, step: int = 0, directory: str | None = None, saves: SaveReport | None = None, **use: Any
+    before: JobStatus,
+    step: int = 0,
+    directory: str | None = None,
+    saves: SaveReport | None = None,
+    has_store: bool = True,
+    **use: Any,
 ) -> tuple[JobStatus, list[str]]:
     """Return the next status and the kinds of the alerts that a receiver gets by default."""
     fields: dict[str, Any] = {
         "training": None,
         "command": ["python", "train.py"],
-        "checkpoint": {"path": "s3://ckpt/a", "directory": directory},
+        "checkpoint": {"directory": directory} | ({"path": "s3://ckpt/a"} if has_store else {}),
     }
     reports = {
         slot: replace(
@@ -98,11 +103,13 @@ def test_local_restore_names_the_checkpoint_directory() -> None:
     assert after.last_checkpoint is not None and after.last_checkpoint.tier == "Directory"
 
 
-def test_unprotected_save_alerts_once_and_stays_whatever_else_is_saved() -> None:
-    warned, alerts = observe(status(), 5, "/output", detected=True, unprotected_save="/root/final.pt")
+def test_unprotected_save_without_a_store_alerts_once_and_stays_whatever_else_is_saved() -> None:
+    assert not observe(status(), 5, "/output", detected=True, unprotected_save="/root/final.pt")[0].warnings
+    fields = {"has_store": False, "detected": True}
+    warned, alerts = observe(status(), 5, "/output", unprotected_save="/root/final.pt", **fields)
     assert alerts == ["CheckpointAtRisk"]
-    assert "/root/final.pt" in warned.warnings[0].cause and "/output" in warned.warnings[0].describe()
-    later, alerts = observe(warned, 9, "/output", detected=True)
+    assert "/root/final.pt" in warned.warnings[0].cause and "different steps" in warned.warnings[0].cause
+    later, alerts = observe(warned, 9, "/output", **fields)
     assert (later.warnings, alerts) == (warned.warnings, [])
-    finished, _ = observe(later.model_copy(update={"state": State.COMPLETE}), 9, "/output", detected=True)
+    finished, _ = observe(later.model_copy(update={"state": State.COMPLETE}), 9, "/output", **fields)
     assert finished.warnings == warned.warnings
