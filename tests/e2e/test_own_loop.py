@@ -33,7 +33,12 @@ def build_job(name: str, run_name: str, *arguments: str) -> dict[str, Any]:
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
     ("kind", "path"),
-    [("torch", "last.pt"), pytest.param("torch", "/last.pt", marks=PODS), pytest.param("zero3", "saves", marks=PODS)],
+    [
+        ("torch", "last.pt"),
+        pytest.param("torch", "/last.pt", marks=PODS),
+        pytest.param("tutorial", "snapshot.pt", marks=PODS),
+        pytest.param("zero3", "saves", marks=PODS),
+    ],
 )
 def test_loop_matches_an_uninterrupted_run_after_a_kill_and_a_lost_pod(
     apply: Apply, kubectl: Command, namespace: str, run_name: str, kind: str, path: str

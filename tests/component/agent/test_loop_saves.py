@@ -118,3 +118,11 @@ async def test_job_without_checkpoints_says_that_its_ranks_may_restart_apart(job
     await job.launch(script, shared=True, checkpoint_directory=None, store=None)
     await job.execute("step(); torch.save(net.state_dict(), root / 'last.pt')", 0)
     await job.pods[0].wait_for_log("the ranks may restart at different steps")
+
+
+async def test_excluded_save_is_not_stored(job: Job) -> None:
+    await job.launch(LOOP, shared=True, nodes=1, checkpoint_directory="", excluded_paths=("debug.pt",))
+    await job.execute("step(); torch.save(net.state_dict(), root / 'debug.pt')")
+    await job.execute("step(); torch.save(net.state_dict(), root / 'last.pt'); step()")
+    assert await list_stored(job, "2.a1") == {"last.pt"}
+    assert await job.stop_ranks() == {CheckpointId(2, 1)}

@@ -1,6 +1,6 @@
 """A loop that saves and loads its own checkpoint, and knows nothing about DeepSeekJob.
 
-Usage: own_loop.py torch|zero3 PATH [ATTEMPT:STEP ...]. Rank 1 blocks after each STEP in its ATTEMPT.
+Usage: own_loop.py tutorial|torch|zero3 PATH [ATTEMPT:STEP ...]. Rank 1 blocks after each STEP in its ATTEMPT.
 """
 
 import hashlib
@@ -16,6 +16,32 @@ import torch.distributed as dist
 STEPS, SAVE_STEPS = 30, 5
 kind, path, holds = sys.argv[1], Path(sys.argv[2]), sys.argv[3:]
 rank, attempt = int(os.environ["RANK"]), os.environ["CIUIC_ATTEMPT"]
+
+
+class TutorialLoop:
+    """As in PyTorch's tutorial on fault tolerance, each pod's first rank overwrites one file that has no optimizer."""
+
+    def __init__(self, net):
+        dist.init_process_group("gloo")
+        self.net, self.step = net, 0
+        self.optimizer = torch.optim.SGD(net.parameters(), 0.01)
+        if path.exists():
+            snapshot = torch.load(path)
+            net.load_state_dict(snapshot["weights"])
+            self.step = snapshot["step"]
+        self.model = torch.nn.parallel.DistributedDataParallel(net)
+
+    def train(self, batch):
+        self.optimizer.zero_grad()
+        self.model(batch).pow(2).mean().backward()
+        self.optimizer.step()
+
+    def save(self, step):
+        if os.environ["LOCAL_RANK"] == "0":
+            torch.save({"weights": self.net.state_dict(), "step": step}, path)
+
+    def list_weights(self):
+        return [weight.tolist() for weight in self.net.parameters()]
 
 
 class TorchLoop:
@@ -80,7 +106,7 @@ class ZeroLoop:
 
 torch.manual_seed(0)
 layers = torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 2)
-loop = {"torch": TorchLoop, "zero3": ZeroLoop}[kind](torch.nn.Sequential(*layers))
+loop = {"tutorial": TutorialLoop, "torch": TorchLoop, "zero3": ZeroLoop}[kind](torch.nn.Sequential(*layers))
 print(f"attempt {attempt} continues after step {loop.step};", flush=True)
 for step in range(loop.step + 1, STEPS + 1):
     loop.train(torch.rand(4, 8, generator=torch.Generator().manual_seed(2 * step + rank)))

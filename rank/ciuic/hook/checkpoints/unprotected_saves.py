@@ -59,7 +59,8 @@ class UnprotectedSaves:
         if self._has_logged or not has_other_pods or not isinstance(content, Mapping):
             return
         with suppress(OSError):
-            if Path(path).parent.stat().st_dev == Path("/").stat().st_dev:
+            # /tmp is an emptyDir in a pod whose root file system is read-only.
+            if Path(path).parent.stat().st_dev in (Path("/").stat().st_dev, Path("/tmp").stat().st_dev):
                 self._has_logged = True
                 log(
                     f"{path} is on this pod's own disk, and the job has no checkpoint path. If the script resumes from"
