@@ -331,7 +331,8 @@ class Disk:
             if root is not None and not self.journal.roots[root] and find_container(path, written) is None:
                 written.add(path)
         if len(written) > max(count, MAX_WRITTEN):
-            self.journal.written = set(filter(os.path.lexists, written)).union(written.intersection(paths))
+            expected = written.intersection((*paths, *self.journal.unfetched))
+            self.journal.written = expected.union(filter(os.path.lexists, written))
         return len(written) > count
 
     def list_files(self) -> dict[str, FileVersion]:

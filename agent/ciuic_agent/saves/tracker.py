@@ -142,8 +142,11 @@ class Tracker:
         self.files[path] = _File(entry, is_log=known is not None and known.role is FileRole.LOG)
 
     def ignore(self, files: Listing) -> None:
-        """Take note of files that are about to be listed for the first time, and that the job has not written."""
-        self._foreign.update(files)
+        """Take note of files that are about to be listed for the first time, and that the job has not written.
+
+        An older save that was downloaded since the last scan looks the same, but it is the job's.
+        """
+        self._foreign.update({path: version for path, version in files.items() if path not in self.unfetched})
 
     # --- Scans ---
 

@@ -108,7 +108,9 @@ async def test_saves_outside_the_checkpoint_directory_count_only_if_that_is_unus
     await job.launch(LOOP, shared=True, nodes=1)
     if is_used:
         await job.execute("step(); torch.save(net.state_dict(), root / 'last.pt')")
-    await job.execute("for _ in range(2): step(); torch.save(net.state_dict(), 'other.pt')\nstep()")
+    other = job.base / "elsewhere/other.pt"
+    other.parent.mkdir()
+    await job.execute(f"for _ in range(2): step(); torch.save(net.state_dict(), '{other}')\nstep()")
     assert await list_stored(job, "1.a1" if is_used else "2.a1") == {"last.pt" if is_used else "other.pt"}
     assert len(await job.stop_ranks()) == 1
 

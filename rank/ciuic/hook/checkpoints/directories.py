@@ -80,19 +80,18 @@ class Directories:
         return [claim for claim in list(self._claims) if claim == path or claim.startswith(f"{path}/")]
 
     def claim(self, *paths: str, released: Iterable[str] = ()) -> None:
-        """Have the agent watch single files by their resolved paths, in place of the `released` ones."""
+        """Have the agent watch single files by their resolved paths, in place of the `released` ones.
+
+        This must not wait for the agent, which answers no saver until the next step has completed an earlier file.
+        """
         with self._record.lock:
-            known = self._record.observations.directories
             for path in released:
                 self._claims.pop(path, None)
             for path in paths:
                 directory = _choose_directory(Path(path))
                 self._claims[path] = str(directory.parent if directory == Path(path) else directory)
             self._claims = dict(list(self._claims.items())[-MAX_WRITTEN:])
-            directories = self._list_reported()
-            self._record.update(directories=directories, written=self.list_written_with(paths))
-        if not set(directories).issubset(known):
-            self._record.wait_for_agent(STAGE_TIMEOUT_SECONDS)
+            self._record.update(directories=self._list_reported(), written=self.list_written_with(paths))
 
     def _list_reported(self) -> tuple[str, ...]:
         """The agent takes the last directory for the main one, which must not change with each temporary file."""

@@ -54,7 +54,7 @@ class UnprotectedSaves:
             self._open.add(path)
 
     def log_unshared_save(self, path: str, content: object) -> None:
-        """Say once that the other pods will lack a save, in a job without `checkpoint`, whose agent takes no reports."""
+        """Say once that the other pods will lack a save. Without `checkpoint`, the agent takes no reports."""
         has_other_pods = os.environ.get("WORLD_SIZE") != os.environ.get("LOCAL_WORLD_SIZE")
         if self._has_logged or not has_other_pods or not isinstance(content, Mapping):
             return
