@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 
 from tests.e2e.conftest import Apply
-from tests.e2e.test_unmodified_script import CONTAINER, IMAGE, SCRIPT, VOLUME, wait_for_line, wait_until_blocked
 from tests.support import WORKLOADS
 from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
+from tests.support.cluster.stock_scripts import CONTAINER, IMAGE, SCRIPT, VOLUME, wait_for_line, wait_until_blocked
 from tests.support.kube_objects import job_class
 
 PODS = pytest.mark.suite("pods")

@@ -11,16 +11,8 @@ from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import TrainingJob, wait_until
-from tools.localcluster.builds import IMAGES
+from tests.support.cluster.stock_scripts import CONTAINER, IMAGE, SCRIPT, VOLUME, wait_for_line, wait_until_blocked
 
-IMAGE = IMAGES["stock"].name
-SCRIPT = "/scripts/train.py"
-VOLUME = {"name": "scripts", "configMap": {"name": "train"}}
-CONTAINER = {
-    "name": "trainer",
-    "env": [{"name": "OMP_NUM_THREADS", "value": "1"}],
-    "volumeMounts": [{"name": "scripts", "mountPath": "/scripts"}],
-}
 STARTUP_SECONDS = 600
 """Importing Transformers and DeepSpeed in both pods takes most of a minute on idle cores, and five in a busy parallel
 suite."""
@@ -54,23 +46,6 @@ def read_reference_log(kubectl: Command, namespace: str) -> str:
     get_phase = ("get", "pod", "reference", "-n", namespace, "-o", "jsonpath={.status.phase}")
     wait_until("the reference pod finishes", lambda: kubectl(*get_phase).stdout in ("Succeeded", "Failed"))
     return kubectl("logs", "reference", "-n", namespace).stdout
-
-
-def wait_for_line(job: TrainingJob, slot: int, pattern: str) -> str:
-    """Wait until a pod's log matches a pattern and return the pattern's group."""
-    pod = job.pod_name(slot)
-
-    def search() -> re.Match[str] | None:
-        job.save_logs(pod)
-        return re.search(pattern, job.saved_logs[pod])
-
-    return wait_until(f"{pod} logs {pattern}", search, job.describe)[1]
-
-
-def wait_until_blocked(job: TrainingJob, point: str, committed_step: int) -> str:
-    """Wait until a checkpoint is committed and rank 1 blocks after it. Return the rank's PID in its container."""
-    job.wait_committed(committed_step)
-    return wait_for_line(job, 1, rf"blocked at {point} with pid (\d+)")
 
 
 def wait_for_first_step(job: TrainingJob, attempt: int) -> None:
