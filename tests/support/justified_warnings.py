@@ -52,6 +52,7 @@ JUSTIFIED = (
     # The saves of these programs lack a part of the training state.
     *_justify_defect("trainer_only_model*", "save_only_model", Reason.RESUME_UNVERIFIED),
     *_justify_defect("trainer_average*", "second model", Reason.RESUME_UNVERIFIED),
+    *_justify_defect("lightning_average*", "a copy of the weights", Reason.RESUME_UNVERIFIED),
     *_justify_defect("trainer_reference*", "second model", Reason.RESUME_UNVERIFIED),
     Justified("lightning_frozen*", Reason.RESUME_UNVERIFIED, "does not store requires_grad", When.AFTER_FAULT),
     Justified("trainer_encoder*", Reason.RESUME_ABANDONED, "", When.AFTER_FAULT),
@@ -64,9 +65,12 @@ JUSTIFIED = (
     # These cannot be resumed safely, so a restart repeats their training.
     *_justify_start_over("trainer_*folds*", "A training stage starts from the beginning"),
     *_justify_start_over("trainer_search*", "A hyperparameter search starts its trials"),
-    # Each start splits or shuffles the data in another way.
+    # Each start splits, shuffles or augments the data in another way.
     Justified("accelerate_shuffle*", Reason.RESUME_INEXACT, "The first batch", When.AFTER_FAULT),
-    Justified("trainer_split*", Reason.RESUME_INEXACT, "The first batch", When.AFTER_FAULT),
+    Justified("trainer_shuffle*", Reason.RESUME_INEXACT, "The first batch", When.AFTER_FAULT),
+    Justified("trainer_augment*", Reason.RESUME_INEXACT, "The first batch", When.AFTER_FAULT),
+    *_justify_start_over("trainer_split*", "other data"),
+    *_justify_start_over("lightning_split*", "other data"),
 )
 
 

@@ -257,6 +257,10 @@ CURRENT_PROGRAMS = (
     ),
     describe_framework_program("lightning_export", "85", packages="lightning", varying=LIGHTNING_FILES),
     describe_framework_program("lightning_dated", "20", packages="lightning"),
+    describe_framework_program("lightning_split", "20", packages="lightning", varying=LIGHTNING_FILES),
+    describe_framework_program(
+        "lightning_average", "20", script="lightning_split.py --average", packages="lightning", varying=LIGHTNING_FILES
+    ),
     describe_ranking_program("lightning_best", "20"),
     describe_ranking_program("lightning_stopped", "test"),
     describe_ranking_program(
@@ -284,13 +288,18 @@ CURRENT_PROGRAMS = (
         "trainer_stream", "15", script="trainer_data.py stream", warning="not exact. An epoch ended"
     ),
     describe_framework_program(
-        "trainer_split",
-        "19",
-        script="trainer_data.py split",
-        warning="The first batch",
-        varying=("*out/*",),
-        stored_step=10,
-        **LOST_DISK,
+        "trainer_split", "19", script="trainer_data.py split", varying=("*out/*",), stored_step=10, **LOST_DISK
+    ),
+    *(
+        describe_framework_program(
+            f"trainer_{kind}",
+            "15",
+            script=f"trainer_data.py {kind}",
+            # Only a resume causes this warning. No batch may have followed an automatic save.
+            warning="The first batch",
+            checkpoint={"automaticSaves": {"mode": "Disabled"}},
+        )
+        for kind in ("shuffle", "augment")
     ),
     describe_framework_program("trainer_dated", "20"),
     describe_framework_program("trainer_encoder", "37", extra_restarts=3),
@@ -301,8 +310,10 @@ CURRENT_PROGRAMS = (
     describe_framework_program("trainer_nightly_on_volume", "35", script="trainer_stock.py out", days=2),
     describe_framework_program("trainer_only_model", "35", script="trainer_stock.py out --save-only-model"),
     describe_framework_program("trainer_average", "step 25"),
+    describe_framework_program("trainer_average_tensors", "step 25", script="trainer_average.py --tensors"),
     describe_framework_program("trainer_reference", "15", warning="SyncRefModelCallback uses a second model"),
     describe_framework_program("trainer_remaining_folds", "fold 1 step 5"),
+    describe_framework_program("trainer_between_folds", "before fold 1", script="trainer_remaining_folds.py"),
     describe_framework_program("trainer_search", "trial 2 step 15", packages="optuna"),
 )
 
@@ -317,7 +328,13 @@ NEEDS_NEWER_LIBRARIES = {
     ),
     "torch26": ("lightning_last_batch", "trainer_experts", "trainer_reference"),
 }
-LOSES_ORDER_ON_TORCH21 = ("trainer_epochs", "trainer_nightly", "trainer_nightly_on_volume", "trainer_split")
+LOSES_ORDER_ON_TORCH21 = (
+    "trainer_augment",
+    "trainer_epochs",
+    "trainer_nightly",
+    "trainer_nightly_on_volume",
+    "trainer_shuffle",
+)
 """These resume within a later epoch, whose order transformers 4.37 does not restore."""
 
 
