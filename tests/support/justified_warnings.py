@@ -65,6 +65,8 @@ JUSTIFIED = (
     # These cannot be resumed safely, so a restart repeats their training.
     *_justify_start_over("trainer_*folds*", "A training stage starts from the beginning"),
     *_justify_start_over("trainer_search*", "A hyperparameter search starts its trials"),
+    # The restart goes on with the next fold, so nothing loads the checkpoint.
+    Justified("trainer_between_folds*", Reason.RESUME_UNVERIFIED, "in another stage", When.AFTER_FAULT),
     # Each start splits, shuffles or augments the data in another way.
     Justified("accelerate_shuffle*", Reason.RESUME_INEXACT, "The first batch", When.AFTER_FAULT),
     Justified("trainer_shuffle*", Reason.RESUME_INEXACT, "The first batch", When.AFTER_FAULT),

@@ -28,6 +28,14 @@ def test_model_is_its_name_and_its_shapes_but_not_its_values():
     assert observe(width=5).model_shapes not in ("", facts.model_shapes)
 
 
+def test_shapes_that_fsdp_has_flattened_are_unknown():
+    from torch.distributed.fsdp._common_utils import _set_fsdp_flattened
+
+    model = torch.nn.Linear(2, 4)
+    _set_fsdp_flattened(model.weight)
+    assert agree_on_training(model, lambda: "rows", 1).facts == TrainingFacts(data_digest="rows")
+
+
 def test_error_in_the_data_leaves_only_the_data_unknown():
     assert observe(read_data=lambda: 1 / 0) == TrainingFacts("org/base", observe().model_shapes, "")
 
