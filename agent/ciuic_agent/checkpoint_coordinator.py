@@ -30,6 +30,7 @@ from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.pod_state import PodState
 from ciuic_agent.saves.requests import SaveRequester
+from ciuic_agent.saves.result_upload import create_result_upload
 from ciuic_agent.saves.source import ScriptSource
 from ciuic_agent.threads import Wakeup, run_in_thread
 from ciuic_api.wire.agent_config import AgentConfig
@@ -117,6 +118,7 @@ class CheckpointCoordinator:
             storage,
             self.requests,
             group,
+            results=create_result_upload(pod.config, self.store, pod.launcher),
             inputs=self.inputs,
             get_slot=lambda: pod.slot,
             get_replica_tiers=lambda: self.replicator.replica_tiers,

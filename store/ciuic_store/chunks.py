@@ -66,8 +66,10 @@ class _Stored(NamedTuple):
 class ChunkWriter:
     """Uploads the successive parts of one pod. The upload thread calls all methods."""
 
-    def __init__(self, repository: CheckpointRepository) -> None:
+    def __init__(self, repository: CheckpointRepository, mark: str = "") -> None:
+        """`mark` becomes a part of the name of each chunk."""
         self._repository = repository
+        self._mark = mark
         self._starts: dict[_File, _Stored] = {}
         """What earlier parts have stored of each file, which is all of it or its first bytes."""
         self._pieces: dict[_Piece, _Stored] = {}
@@ -201,7 +203,7 @@ class ChunkWriter:
         return replace(entry, crc32s=crc32s, extents=extents)
 
     def _upload_chunk(self, local: LocalPart, pieces: list[tuple[str, _Piece]], is_needed: Callable[[], bool]) -> None:
-        chunk = self._repository.chunks.name_chunk(local.part.checkpoint, local.slot)
+        chunk = self._repository.chunks.name_chunk(local.part.checkpoint, local.slot, self._mark)
         name, piece = pieces[0]
         if len(piece.span) <= MAX_PACKED_BYTES:
             self._upload_pack(local, chunk, pieces, is_needed)

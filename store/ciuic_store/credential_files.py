@@ -5,6 +5,7 @@ length. Placeholders, such as hf_xxxx and the keys in the documentation of AWS, 
 """
 
 import re
+from collections.abc import Collection
 from pathlib import Path
 
 import yaml
@@ -95,6 +96,8 @@ _NAMES = GitIgnoreSpec.from_lines(NAME_PATTERNS)
 _TOKENS = [(kind, re.compile(pattern + rb"(?![\w+-])")) for kind, pattern in TOKEN_FORMATS]
 _KEY_FILE = re.compile(rb'(\A\s*|"private_key":\s*")-----BEGIN [A-Z ]*PRIVATE KEY')
 _SECRET_KIND = re.compile(rb"""kind["']?\s*:\s*["']?Secret\b""")
+_PICKLED_STRING = re.compile(rb"X(.)\0\0\0|\x8c(.)", re.DOTALL)
+"""The opcodes BINUNICODE and SHORT_BINUNICODE, with the length of the string that follows."""
 
 
 def may_hold_credentials(path: Path) -> bool:
@@ -122,17 +125,27 @@ def find_credential(path: Path, name: str) -> str | None:
         return search_content(name, file.read(MAX_SEARCH_BYTES))
 
 
-def search_file(path: Path) -> str | None:
-    """Return the credential anywhere in a text file as a phrase, or None. Raises OSError."""
+def search_file(path: Path, values: Collection[bytes] = ()) -> bool:
+    """Return whether a credential or one of the `values` is anywhere in a text file, or at the start of another file.
+
+    `torch.save` puts all strings, such as a script's arguments, before the tensors. Raises OSError.
+    """
     with path.open("rb") as file:
         block = file.read(MAX_SEARCH_BYTES)
-        if (found := search_content(path.name, block)) or b"\0" in block:
-            return found
-        while more := file.read(MAX_SEARCH_BYTES):
+        is_binary = b"\0" in block
+        if search_content(path.name, block) or (is_binary and find_token(_extract_pickled_strings(block))):
+            return True
+        while not (find_token(block) or any(value in block for value in values)):
+            if is_binary or not (more := file.read(MAX_SEARCH_BYTES)):
+                return False
             block = block[-OVERLAP_BYTES:] + more
-            if token := find_token(block):
-                return token[0]
-    return None
+    return True
+
+
+def _extract_pickled_strings(content: bytes) -> bytes:
+    """Return the short strings of a pickle as lines. In place, the opcodes around a token look like a part of it."""
+    starts = ((match.end(), ord(match[1] or match[2])) for match in _PICKLED_STRING.finditer(content))
+    return b"\n".join(content[start : start + length] for start, length in starts)
 
 
 def search_content(name: str, content: bytes) -> str | None:

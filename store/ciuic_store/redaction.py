@@ -27,6 +27,7 @@ REPORT_TEXT_FIELDS = frozenset(
         "obstacle",
         "settings",
         "omitted_example",
+        "omitted_results",
         "unprotected_save",
         "other_training",
         "overridden_edit",

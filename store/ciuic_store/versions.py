@@ -3,6 +3,7 @@
 Anything that can write to the store chooses the indexes, so the names in a merged directory are not trusted.
 """
 
+import itertools
 import posixpath
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -15,7 +16,7 @@ from ciuic_api.wire.lineage import filter_by_lineage
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.locations import Location, StoredFile
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
-from ciuic_store.parts import CheckpointPart, FileEntry
+from ciuic_store.parts import CheckpointPart, FileEntry, FileRole
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.repository.updates import UpdateKey
 from ciuic_store.selection import ExportError
@@ -25,8 +26,10 @@ from ciuic_store.selection import ExportError
 class Version:
     parts: dict[int, Location] = field(default_factory=dict)
     """The newest index of each pod, by slot. It is empty if the script has stored nothing."""
+    results: dict[int, Location] = field(default_factory=dict)
+    """The index of the files that each slot has left outside its directories. Its `workspace` is the command's."""
     attempt: int = 0
-    """The last attempt that has contributed a part."""
+    """The last attempt that has contributed an index."""
     chunks: Mapping[str, int] = field(default_factory=dict)
     """The size in bytes of each chunk in the store."""
     problems: list[str] = field(default_factory=list)
@@ -87,14 +90,29 @@ def open_newest_version(
         else:
             continue
         file_count += len(version.parts[slot].part.files)
-        if file_count > max_files:
-            raise ExportError(f"the pods have stored more than {max_files:,} files")
+        _check_file_count(file_count, max_files)
     if writers:  # After a change of the job's size, the parts of the earlier size are outdated.
         newest = max(writers, key=writers.__getitem__)
         nodes = version.parts[newest].part.nodes
         version.attempt = writers[newest]
         version.parts = {slot: location for slot, location in version.parts.items() if location.part.nodes == nodes}
+    for slot, key in sorted(run.updates.find_results(attempts).items()):
+        try:
+            location = run.updates.read_update(key, is_needed)
+            _check_chunks(location.part, version)
+        except (DamagedCheckpointError, ObjectNotFoundError) as error:
+            version.problems.append(f"the results of pod {slot} are damaged: {error}")
+            continue
+        version.results[slot] = location
+        version.attempt = max(version.attempt, key.attempt)
+        file_count += len(version.results[slot].part.files)
+        _check_file_count(file_count, max_files)
     return version
+
+
+def _check_file_count(count: int, max_files: int) -> None:
+    if count > max_files:
+        raise ExportError(f"the pods have stored more than {max_files:,} files")
 
 
 def _find_run_attempts(starts: Sequence[int], attempt: int | None) -> range:
@@ -145,13 +163,17 @@ def _open_newer_update(
             location = run.updates.read_update(update, is_needed)
             if not _follows(update, location.part, manifest):
                 continue
-            for chunk, size_bytes in location.part.list_chunks().items():
-                if version.chunks.get(chunk, -1) < size_bytes:
-                    raise DamagedCheckpointError(f"its chunk {chunk!r:.100} is missing or too short")
+            _check_chunks(location.part, version)
             return update.attempt, location
         except (DamagedCheckpointError, ObjectNotFoundError) as error:
             version.problems.append(f"the last version of pod {update.slot} is damaged: {error}")
     return None
+
+
+def _check_chunks(part: CheckpointPart, version: Version) -> None:
+    for chunk, size_bytes in part.list_chunks().items():
+        if version.chunks.get(chunk, -1) < size_bytes:
+            raise DamagedCheckpointError(f"its chunk {chunk!r:.100} is missing or too short")
 
 
 def _follows(update: UpdateKey, part: CheckpointPart, manifest: Manifest | None) -> bool:
@@ -164,7 +186,8 @@ def _follows(update: UpdateKey, part: CheckpointPart, manifest: Manifest | None)
 def merge_parts(version: Version) -> list[VersionFile]:
     """Return the files of all pods, named relative to the working directory or else the checkpoint directory.
 
-    The first pod that has a name keeps it. If `log.txt` differs in pod 1, that file becomes `pod-1/log.txt`.
+    The first pod that has a name keeps it. If `log.txt` differs in pod 1, that file becomes `pod-1/log.txt`. The
+    results from outside the directories get the names that remain.
     """
     volumes: dict[int, dict[str, VersionFile]] = {}
     for slot, location in sorted(version.parts.items()):
@@ -188,7 +211,59 @@ def merge_parts(version: Version) -> list[VersionFile]:
         while name in merged:  # The script may have a directory with such a name, too.
             name = f"pod-{slot}/{name}"
         merged[name] = file._replace(name=name)
+    _add_results(merged, version)
     return list(merged.values())
+
+
+def _add_results(merged: dict[str, VersionFile], version: Version) -> None:
+    """Name the results relative to the checkpoint directory, or else to the working directory, or else to `/`.
+
+    If `/tmp/test.json` would hide the checkpoint directory's `test.json`, it becomes `tmp/test.json`.
+    """
+    bases = _list_bases(version.parts[min(version.parts)].part) if version.parts else ()
+    first_by_path = {file.location.part.get_path(file.stored_name): file for file in reversed(merged.values())}
+    directories = {parent for name in merged for parent in _list_parents(name)}
+
+    def is_taken(name: str) -> bool:
+        return name in merged or name in directories or any(parent in merged for parent in _list_parents(name))
+
+    for is_earlier, slot, stored_name in _order_results(version):
+        location = version.results[slot]
+        path = location.part.get_path(stored_name)
+        own_bases = (*bases, location.part.workspace)
+        name = _shorten(path, own_bases)
+        if link := location.part.files[stored_name].version.link:
+            target = _shorten(posixpath.normpath(posixpath.join(posixpath.dirname(path), link)), own_bases)
+            link = posixpath.relpath(f"/{target}", posixpath.dirname(f"/{name}"))
+        file = VersionFile(name, location, stored_name, link)
+        if (first := first_by_path.get(path) or first_by_path.get(stored_name)) is not None:
+            if is_earlier or _summarize_content(first) == _summarize_content(file):
+                continue
+            name = f"pod-{slot}/{first.name}"
+        elif is_taken(name):
+            name = path.lstrip("/")
+        free_names = (f"{'_' * length}/{name}" for length in itertools.count(1))
+        name = next(itertools.filterfalse(is_taken, itertools.chain([name], free_names)))
+        merged[name] = file._replace(name=name)
+        first_by_path.setdefault(stored_name, merged[name])
+        directories.update(_list_parents(name))
+
+
+def _order_results(version: Version) -> list[tuple[bool, int, str]]:
+    """Return whether each result is from an earlier pod, its slot and its stored name, in order of precedence.
+
+    What an earlier pod has written counts only if no present one has that path.
+    """
+    results = []
+    for slot, location in version.results.items():
+        is_outdated = location.part.checkpoint.attempt < version.attempt
+        for name, entry in location.part.files.items():
+            results.append((is_outdated or entry.role is FileRole.OLDER_SAVE, slot, name))
+    return sorted(results)
+
+
+def _list_parents(name: str) -> list[str]:
+    return [name[:position] for position, character in enumerate(name) if character == "/"]
 
 
 def _name_files(files: Mapping[str, VersionFile]) -> list[VersionFile]:

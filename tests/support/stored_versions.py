@@ -52,6 +52,12 @@ def store_update(
     run.updates.put_update(attempt, slot, part)
 
 
+def store_results(run: CheckpointRepository, files: Files, attempt: int = 1, slot: int = 0) -> None:
+    """Store the files, by absolute path, that a command in /work has left outside its directories."""
+    part = store_files(run, files, CheckpointId(0, attempt), slot, root="/work", workspace="/work")
+    run.updates.put_results(attempt, slot, part)
+
+
 def store_checkpoint(run: CheckpointRepository, step: int, *pods: Files, attempt: int = 1, **fields: Any) -> None:
     checkpoint = CheckpointId(step, attempt)
     for slot, files in enumerate(pods):

@@ -50,7 +50,7 @@ class UnprotectedSaves:
         for seen in list(self._sightings.values()):
             if self._found or seen.is_gone:
                 continue
-            path = _locate_save(seen.save)
+            path = locate_save(seen.save)
             if path is None:
                 self._has_seen_move = True
                 self._sightings[seen.save.path] = seen._replace(is_gone=True)
@@ -69,7 +69,7 @@ class UnprotectedSaves:
         return _Sighting(save, steps, now if seen is None or seen.is_gone else seen.since)
 
 
-def _locate_save(save: UnprotectedSave) -> Path | None:
+def locate_save(save: UnprotectedSave) -> Path | None:
     """Return where a save is now, also if it or its directory was renamed in place, as from last.tmp to last.pt."""
     path = Path(save.path)
     with suppress(OSError, ValueError, StopIteration):

@@ -10,6 +10,8 @@ the entry point, and a save passes through the other modules in this order:
 
 Updates store the other changes between two saves, and the directories as the last process has left them.
 
+When the command has ended, `result_upload.py` also stores what `result_search.py` finds outside the directories.
+
 After a restart, `restore.py` continues:
 
 4. `plan.py` finds each file of the selected checkpoint, and `confinement.py` checks where it may be written.

@@ -197,7 +197,7 @@ class ProcessObserver:
             steps=tuple(origin + progress.step for progress in stepped),
             has_explicit_steps=Source.EXPLICIT in sources,
             has_counted_steps=Source.COUNTED in sources,
-            is_starting=not stepped and self._count_forward_passes() == 1,  # Importing PyTorch sets the counter to 1.
+            is_starting=not stepped and self.count_forward_passes() == 1,
             open_saves=tuple(path for record in running for path in record.checkpoints.open_saves),
             is_saving_state=any(record.checkpoints.is_saving_state for record in running),
             is_saving=bool(saving),
@@ -221,7 +221,8 @@ class ProcessObserver:
         has_own_steps = any(progress.source is not Source.FRAMEWORK for progress in self.list_stepped())
         return has_own_steps or any(save.scope is Scope.FILES and save.step for save in saves)
 
-    def _count_forward_passes(self) -> int:
+    def count_forward_passes(self) -> int:
+        """Return the highest counter of a rank. Importing PyTorch sets it to 1."""
         readers = self._cluster.readers if self.uses_ray else self._readers
         return max((reader.read_activity().forward_passes for reader in readers.values()), default=0)
 

@@ -5,6 +5,7 @@ All functions block.
 """
 
 import os
+import re
 from collections.abc import Container
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from ciuic_agent.ranks.caches import list_own_caches
 from ciuic_agent.saves.disk import is_cache
 from ciuic_store import credential_files
 
-_TOOL_DIRECTORIES = ("__pycache__", "site-packages", "dist-packages", "node_modules")
+_TOOL_DIRECTORIES = (".cache", "__pycache__", "site-packages", "dist-packages", "node_modules")
 _TOOL_PREFIXES = ("torchinductor_", "torchelastic_", "pymp-")
 """PyTorch and multiprocessing create these in the temporary directory."""
 _ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
@@ -30,29 +31,50 @@ _CACHE_VARIABLES = (
     "TRITON_CACHE_DIR",
     "PIP_CACHE_DIR",
 )
+_CREDENTIAL_VARIABLE = re.compile(
+    r"\w*(TOKEN|PASSWORD|SECRET|(API|SECRET|SECRET_ACCESS)_KEY)=(?P<value>\w[\w+/=.-]{11,})"
+)
+"""The form of the value rules out a path, a word, and a setting such as PAD_TOKEN=<|endoftext|>."""
+
+
+def list_caches() -> frozenset[str]:
+    """Return the caches that the environment names."""
+    caches = (os.path.realpath(os.environ[name]) for name in _CACHE_VARIABLES if os.environ.get(name))
+    ray_sessions = os.path.realpath(f"{os.environ.get('RAY_TMPDIR') or os.environ.get('TMPDIR') or '/tmp'}/ray")
+    return frozenset((*caches, ray_sessions, *list_own_caches(os.environ)))
 
 
 def list_foreign_paths() -> frozenset[str]:
-    """Return the mount points, and the caches that the environment names. Pass them to `is_skipped_directory`."""
-    mounts = (mount.mountpoint for mount in psutil.disk_partitions(all=True))
-    caches = (os.path.realpath(os.environ[name]) for name in _CACHE_VARIABLES if os.environ.get(name))
-    return frozenset((*mounts, *caches, *list_own_caches(os.environ)))
+    """Return the mount points and the caches. Pass them to `is_skipped_directory`."""
+    return list_caches() | {mount.mountpoint for mount in psutil.disk_partitions(all=True)}
 
 
 def is_skipped_directory(path: str, foreign_paths: Container[str]) -> bool:
     """Return whether a subdirectory is hidden, a cache, a Python environment or another mount."""
+    return Path(path).name.startswith(".") or _is_tool_directory(path, foreign_paths)
+
+
+def is_within_tool_directory(path: str) -> bool:
+    """Return whether a path is in a cache or a Python environment. A command may name one, as in `--cache_dir`."""
+    caches = list_caches()
+    return any(_is_tool_directory(str(parent), caches) for parent in (Path(path), *Path(path).parents[:-1]))
+
+
+def _is_tool_directory(path: str, known_paths: Container[str]) -> bool:
     name = path.rpartition("/")[2]
-    if path in foreign_paths or name in _TOOL_DIRECTORIES or name.startswith((".", *_TOOL_PREFIXES)):
+    if path in known_paths or name in _TOOL_DIRECTORIES or name.startswith(_TOOL_PREFIXES):
         return True
     marks = [mark for mark in (*_ENVIRONMENT_MARKS, "CACHEDIR.TAG") if os.path.lexists(f"{path}/{mark}")]
     return any(mark in _ENVIRONMENT_MARKS for mark in marks) or is_cache(path, marks)
 
 
 def holds_credential(path: str) -> bool:
-    """Return whether a regular file or link has the name of a credential, or a token anywhere in its text.
+    """Return whether a regular file or link has the name of a credential, a known kind of token, or one of the pod's.
 
     Raises OSError.
     """
     if credential_files.has_credential_name(path.lstrip("/")):
         return True
-    return not Path(path).is_symlink() and credential_files.search_file(Path(path)) is not None
+    matches = (_CREDENTIAL_VARIABLE.fullmatch(f"{name}={value.strip()}") for name, value in os.environ.items())
+    values = [match["value"].encode() for match in matches if match]
+    return not Path(path).is_symlink() and credential_files.search_file(Path(path), values)

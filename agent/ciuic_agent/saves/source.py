@@ -7,7 +7,8 @@ Lifecycle of an attempt:
 3. While the ranks run, `attempt.py` takes checkpoints. The uploader stores each pod's part, and between two checkpoints
    an *update* of it with the logs, results and deletions since. An update is no progress.
 4. When the last process has ended, a final update has the directories as they are. A pod that leaves waits for its
-   upload. A restart in the same pod does not, and cancels it.
+   upload. A restart in the same pod does not, and cancels it. The same holds for the results that follow it; see
+   `result_upload.py`.
 
 The event loop only reads attributes, which are replaced as a whole. It never takes the lock, since a volume can block.
 """
@@ -40,6 +41,7 @@ from ciuic_agent.saves.patterns import find_container, is_within_any
 from ciuic_agent.saves.plan import build_plan, open_stored
 from ciuic_agent.saves.requests import SaveRequester
 from ciuic_agent.saves.restore import JointRestore
+from ciuic_agent.saves.result_upload import ResultUpload
 from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
 from ciuic_agent.saves.watcher import Watcher
 from ciuic_api.names import SPARE
@@ -85,6 +87,7 @@ class ScriptSource(CheckpointSource):
         expects_peers: Callable[[], bool],
         on_saved: Callable[[], None],
         on_work: Callable[[], None],
+        results: ResultUpload | None = None,
     ) -> None:
         """Worker threads call `on_saved` when there is a new part for the peer, and `on_work` when there is more to
         upload."""
@@ -92,6 +95,7 @@ class ScriptSource(CheckpointSource):
         self._config = config
         self._repository = repository
         self._group = group
+        self._results = results
         self._storage = storage
         self._requester = requester
         self._get_slot = get_slot
@@ -266,6 +270,8 @@ class ScriptSource(CheckpointSource):
         attempt = self.last_started = self.attempt
         assert attempt is not None
         environ = attempt.start(attempt_dir)
+        if self._results is not None:
+            self._results.begin(attempt, attempt_dir)
         if self._collector is None:
             self._collector = Collector(
                 self._config, attempt, attempt_dir, self._storage, self._requester, self._on_saved
@@ -285,6 +291,8 @@ class ScriptSource(CheckpointSource):
         """Note that nothing more is written in this attempt. This is called repeatedly."""
         if (attempt := self.attempt) is not None:
             attempt.handle_ranks_exited(ending)
+        if self._results is not None:
+            self._results.note_first_step()
         if (collector := self._collector) is not None:
             collector.worker.wake()
 
@@ -309,7 +317,9 @@ class ScriptSource(CheckpointSource):
         attempt = self.last_started
         if attempt is None or attempt.watcher.ending is not Ending.SUCCEEDED or self._repository is None:
             return []
-        paths = [self._disk.base] if self.has_final_update() else [*attempt.list_unprotected(), *attempt.missing]
+        paths = [self._disk.base] if attempt.final_update else [*attempt.list_unprotected(), *attempt.missing]
+        if self._results is not None and self._results.is_pending:
+            paths.append(self._results.working_directory)
         return [path for path in paths if not self._disk.is_persistent(path)][:MAX_NAMED_FILES]
 
     def describe_use(self) -> CheckpointUse:
@@ -334,7 +344,8 @@ class ScriptSource(CheckpointSource):
             findings.append(Finding(cause, "See the log of the pod, and copy the files before the pod is deleted."))
         is_stored = self._repository is None or (attempt.finished_token is not None and attempt.final_update is None)
         has_stored_results = attempt.watcher.has_finished and is_stored and not self.list_missing_results()
-        return replace(attempt.use, findings=tuple(findings), has_stored_results=has_stored_results)
+        use = replace(attempt.use, findings=tuple(findings), has_stored_results=has_stored_results)
+        return use if self._results is None else self._results.amend(use)
 
     # --- Uploads ---
 
@@ -370,7 +381,8 @@ class ScriptSource(CheckpointSource):
         return context.slot > 0 or super().may_have_unsaved_checkpoint(context)
 
     def has_final_update(self) -> bool:
-        return self.last_started is not None and self.last_started.final_update is not None
+        has_results = self._results is not None and self._results.is_pending
+        return has_results or (self.last_started is not None and self.last_started.final_update is not None)
 
     def upload(
         self, upload: Upload, put_shard: Callable[[ShardObject | None], None], is_needed: Callable[[], bool]
@@ -445,6 +457,9 @@ class ScriptSource(CheckpointSource):
         self._check_room(attempt)
         self._upload_next_batches()
         final = attempt.final_update
+        if final is None and self._results is not None and self._results.is_pending and is_needed():
+            self._results.upload(is_needed)
+            return True
         update = final or attempt.update
         if update is None or self.staging.list_pending() or not is_needed():
             return False

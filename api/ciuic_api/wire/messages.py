@@ -528,6 +528,8 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """What an edit has changed, such as "other data", if the script was ended because a resume would override it."""
     unprotected_save: Sentence = ""
     """The path of a save that the script has left on the pod's own disk, outside all directories that are stored."""
+    omitted_results: Sentence = ""
+    """Names the files outside the script's directories that the pod has left out of its results."""
     has_no_outputs: bool = False
     """Whether the script has finished and has left no file in its output directories."""
     has_stored_results: bool = False

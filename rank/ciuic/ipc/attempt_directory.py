@@ -90,6 +90,8 @@ class Fact(enum.Enum):
     """A process has loaded an unwatched save, or what may be a copy of one."""
     SAVED_AFTER_RESUME = "saved-after-resume"
     """A process has loaded an unwatched save of an earlier attempt, has taken steps, and has saved again."""
+    FIRST_STEP = "first-step"
+    """A rank has completed a step. The files from before that time are inputs, not results."""
     STOPPING = "stopping"
     """The agent is waiting for the workers to stop gracefully."""
     KEEPS_PARENTS = "keeps-parents"
@@ -111,6 +113,13 @@ class Fact(enum.Enum):
             return clean_text((directory / self.value).readlink())[:MAX_FACT_CHARACTERS]
         except OSError:
             return ""
+
+    def read_time_ns(self, directory: Path) -> int:
+        """Return when the fact was recorded, by the clock that gives files their times, or 0 if it was not."""
+        try:
+            return (directory / self.value).lstat().st_ctime_ns
+        except OSError:
+            return 0
 
     def read_number(self, directory: Path) -> int:
         """Return the value, or 0 if it is not a number."""

@@ -29,6 +29,7 @@ from ciuic.protocol.phases import Phase
 
 from . import phase_durations
 from .atomic_files import write_atomically
+from .attempt_directory import Fact
 
 _PHASES = tuple(Phase)
 _INTEGERS = (
@@ -171,7 +172,7 @@ class Progress:
 
 
 class ProgressWriter:
-    """Writes a rank's progress record. Each call takes a few microseconds and does no file I/O."""
+    """Writes a rank's progress record. A call takes a few microseconds, and only the first step does file I/O."""
 
     def __init__(self, path: Path, attempt: int, *, phase: Phase = Phase.INIT) -> None:
         self._map = _map(path, writable=True)
@@ -181,6 +182,8 @@ class ProgressWriter:
         self._longest_interval_seconds = 0.0
         self._values_sequence, _ = _VALUES.read(self._map)
         self._packed_values: dict[str, bytes] = {}
+        self._directory = path.parent
+        self._has_stepped = False
         self.has_explicit_steps = False
         self._write(self._current)
 
@@ -235,6 +238,9 @@ class ProgressWriter:
         skipped_steps: int = 0,
     ) -> None:
         """Record the number of completed optimizer steps and, if given, the loss and throughput."""
+        if not self._has_stepped and completed > self._current.first_step:
+            self._has_stepped = True
+            Fact.FIRST_STEP.record(self._directory)
         updated = replace(self._current, step=completed, micro_step=0, skipped_steps=skipped_steps)
         if loss is not None or tokens_per_second is not None:
             updated = replace(updated, metrics_step=completed, loss=loss, tokens_per_second=tokens_per_second)

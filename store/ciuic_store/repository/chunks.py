@@ -17,6 +17,9 @@ from ciuic_store.repository.requests import request_each
 
 CHUNK_NAME = re.compile(r"\d{1,9}/(?P<step>\d{1,18})\.a(?P<attempt>\d{1,18})\.[\w-]*\.\w+")
 
+RESULT_MARK = "result_"
+"""The random part of a name begins with this if the chunk holds a pod's results. Retention leaves such chunks alone."""
+
 
 class ChunkStore:
     """Handles the run's `chunks/` directory."""
@@ -25,9 +28,9 @@ class ChunkStore:
         self._store = store
         self._layout = layout
 
-    def name_chunk(self, checkpoint: CheckpointId, slot: int) -> str:
+    def name_chunk(self, checkpoint: CheckpointId, slot: int, mark: str = "") -> str:
         """Return a new, unique name for a chunk that a slot uploads for a checkpoint."""
-        return f"{slot}/{self._layout.get_name(checkpoint)}.{uuid.uuid4().hex[:12]}"
+        return f"{slot}/{self._layout.get_name(checkpoint)}.{mark}{uuid.uuid4().hex[:12]}"
 
     def get_chunk_key(self, chunk: str) -> str:
         """Return the object key of a chunk. Raises DamagedCheckpointError if its name is invalid."""
@@ -72,6 +75,15 @@ class ChunkStore:
         present = self.find_chunks(sizes)
         return next((chunk for chunk, size_bytes in sizes.items() if present.get(chunk, -1) < size_bytes), None)
 
+    def list_result_chunks(self, slot: int, attempts: range) -> set[str]:
+        """Return the chunks in which a slot has stored results during some attempts."""
+        matches = filter(None, map(CHUNK_NAME.fullmatch, filter(is_result_chunk, self.list_chunks(f"{slot}/"))))
+        return {match[0] for match in matches if int(match["attempt"]) in attempts}
+
     def delete_chunks(self, chunks: Iterable[str]) -> None:
         """Delete chunks without checking whether a checkpoint needs them."""
         request_each(self._store.delete, list(map(self.get_chunk_key, chunks)))
+
+
+def is_result_chunk(chunk: str) -> bool:
+    return chunk.rpartition(".")[2].startswith(RESULT_MARK)

@@ -14,6 +14,7 @@ manifests/<step>.a<attempt>.<uid>.json        commits the checkpoint; written af
 chunks/<slot>/<step>.a<attempt>.<uid>.<id>    contents of files; written before the first index that refers to them
 mirror/<attempt>.<uid>/<slot>.json            the index of a pod's files since the last checkpoint; it is overwritten
 mirror/<attempt>.<uid>/<slot>.final.json      the same, after the last process of the attempt had ended
+mirror/<attempt>.<uid>/<slot>.results.json    the index of the files that the pod has left outside its directories
 results/                                      the last successful script's files; see `ciuic_store.results`
 export/                                       the built-in trainer's model, unless `training.export.path` is set
 diagnostics/a<attempt>/                       what the pods collected about a stall or a failure

@@ -20,7 +20,7 @@ from ciuic_store.manifest import Manifest, merge_attempts
 from ciuic_store.pins import Pin, PinKind, PinRefusedError, PinSet
 from ciuic_store.repository.attempts import AttemptLog
 from ciuic_store.repository.catalog import CheckpointCatalog
-from ciuic_store.repository.chunks import CHUNK_NAME, ChunkStore
+from ciuic_store.repository.chunks import CHUNK_NAME, ChunkStore, is_result_chunk
 from ciuic_store.repository.layout import RunLayout
 from ciuic_store.repository.requests import request_each
 from ciuic_store.retention import Cause, Inventory, Traits, select_unused_chunks
@@ -152,7 +152,8 @@ class RetentionExecutor:
         """
         remaining = self._traits or {}
         released = {chunk for item in run.committed.keys() - remaining.keys() for chunk in run.committed[item].chunks}
-        matches = filter(None, map(CHUNK_NAME.fullmatch, self._chunks.list_chunks()))
+        chunks = (chunk for chunk in self._chunks.list_chunks() if not is_result_chunk(chunk))
+        matches = filter(None, map(CHUNK_NAME.fullmatch, chunks))
         origins = {match[0]: CheckpointId(int(match["step"]), int(match["attempt"])) for match in matches}
         unused = select_unused_chunks(dataclasses.replace(run, committed=remaining), origins, released)
         if unused and may_delete():

@@ -2,6 +2,9 @@
 
 Each slot overwrites its update during an attempt, and writes a final one beside it after its last process has ended.
 The contents of the files are in chunks.
+
+A slot's *results* are the files that its command has left elsewhere. They have an index of the same format under
+another name, so that no restore or fork reads it. The slot's newest one replaces all earlier ones of the run.
 """
 
 import re
@@ -22,6 +25,7 @@ from ciuic_store.repository.requests import request_each
 from ciuic_store.shards import ShardReader
 
 _UPDATE = re.compile(r"(?P<writer>\d{1,18}\.[\w-]+)/(?P<slot>\d{1,9})(?P<final>\.final)?\.json")
+_RESULTS = re.compile(r"(?P<writer>\d{1,18}\.[\w-]+)/(?P<slot>\d{1,9})(?P<final>\.results)\.json")
 
 
 class UpdateKey(NamedTuple):
@@ -50,6 +54,15 @@ class UpdateStore:
         name = f"{slot}.final.json" if part.is_final else f"{slot}.json"
         self._store.put(self._layout.get_key("mirror", self._layout.get_name(attempt), name), msgspec.json.encode(part))
 
+    def put_results(self, attempt: int, slot: int, part: CheckpointPart) -> None:
+        """Store the index of a slot's results."""
+        key = self._layout.get_key("mirror", self._layout.get_name(attempt), f"{slot}.results.json")
+        self._store.put(key, msgspec.json.encode(part))
+
+    def find_results(self, attempts: range) -> dict[int, UpdateKey]:
+        """Return the newest index of results that each slot has stored in some attempts. `read_update` opens it."""
+        return {key.slot: key for key in reversed(self._list_indexes(_RESULTS)) if key.attempt in attempts}
+
     def open_update(self, slot: int, token: str, run_start: int, is_needed: Callable[[], bool]) -> Location | None:
         """Return the slot's newest intact update of the checkpoint with this token, or None if there is none.
 
@@ -72,9 +85,12 @@ class UpdateStore:
 
     def list_updates(self) -> list[UpdateKey]:
         """Return the updates of all pods and attempts, newest attempt first."""
+        return self._list_indexes(_UPDATE)
+
+    def _list_indexes(self, pattern: re.Pattern[str]) -> list[UpdateKey]:
         directory = self._layout.get_key("mirror/")
         names = (entry.key.removeprefix(directory) for entry in self._store.list(directory))
-        matches = list(filter(None, map(_UPDATE.fullmatch, names)))
+        matches = list(filter(None, map(pattern.fullmatch, names)))
         owners = self._listing.filter_by_owner({match["writer"] for match in matches})
         attempts = {owner[0]: int(owner["attempt"]) for owner in owners}
         updates = [

@@ -22,7 +22,7 @@ from ciuic_store.selection import ExportError, list_current_checkpoints
 from ciuic_store.versions import open_newest_version
 from tests.support.checkpoint_files import read_tree
 from tests.support.processes.runs import owner
-from tests.support.stored_versions import Files, read_newest_files, store_checkpoint, store_update
+from tests.support.stored_versions import Files, read_newest_files, store_checkpoint, store_results, store_update
 
 
 def open_store(base: Path) -> DirectoryStore:
@@ -37,6 +37,34 @@ def open_run(base: Path, name: str = "run", uid: str = "job") -> CheckpointRepos
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CheckpointRepository:
     monkeypatch.setattr("os.fsync", lambda descriptor: None)
     return open_run(tmp_path)
+
+
+def test_results_get_the_names_that_the_directories_leave_free(run: CheckpointRepository) -> None:
+    store_update(run, {"score": b"own", "logs/a": b"a"})
+    files = {"/work/score": b"1", "/work/logs": b"2", "/work/run/final": b"3", "/out/beside": b"4", "/else/x": b"5"}
+    store_results(run, files | {"/work/best": "/work/run/final"})
+    assert read_newest_files(run) == {
+        "score": b"own",
+        "logs/a": b"a",
+        "work/score": b"1",
+        "work/logs": b"2",
+        "run/final": b"3",
+        "beside": b"4",
+        "else/x": b"5",
+        "best": "run/final",
+    }
+    assert run.updates.open_update(0, NO_CHECKPOINT, 0, lambda: True).part.files.keys() == {"score", "logs/a"}
+
+
+def test_results_of_several_pods_with_one_path_are_all_kept_unless_they_are_outdated(run: CheckpointRepository) -> None:
+    store_results(run, {"/work/model": b"old", "/work/early": b"early"}, attempt=1, slot=0)
+    store_results(run, {"/work/model": b"new", "/work/same": b"=", "/work/log": b"1"}, attempt=2, slot=1)
+    store_results(run, {"/work/same": b"=", "/work/log": b"2"}, attempt=2, slot=2)
+    expected = {"model": b"new", "early": b"early", "same": b"=", "log": b"1", "pod-2/log": b"2"}
+    assert read_newest_files(run) == expected
+    run.archive.put_run_start(3)
+    assert read_newest_files(run) == {}
+    assert read_newest_files(run, attempt=2) == expected
 
 
 def test_each_pod_gives_what_is_newest(run: CheckpointRepository) -> None:

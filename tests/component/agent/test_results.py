@@ -1,0 +1,138 @@
+"""Tests that real agents store what a command leaves outside its checkpoint directory."""
+
+import string
+import sys
+from pathlib import Path
+
+import pytest
+
+from ciuic.protocol.records import CheckpointId
+from ciuic_store.repository import CheckpointRepository
+from tests.component.agent.conftest import NewAgent
+from tests.component.agent.directives import has_exited, request_start
+from tests.component.agent.directory_job import FRAMEWORK, Job, send_command
+from tests.support.fakes.agent_server import FakeAgentServer
+from tests.support.stored_versions import read_newest_files
+from tools.processes.s3_server import S3Server
+
+TOKEN = f"hf_{string.ascii_letters[:34]}"
+DOWNLOAD = "Path('data.bin').write_text('downloaded'); time.sleep(0.05)"
+STEP = "from ciuic import progress; progress.step({})"
+
+
+@pytest.fixture
+def job(agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, tmp_path: Path) -> Job:
+    return Job(agent_server, new_agent, s3, tmp_path)
+
+
+async def end(job: Job, exit_code: int) -> list:
+    for pod in job.pods.values():
+        send_command(pod, f"sys.exit({exit_code})")
+
+    def is_stored(report) -> bool:
+        return report.attempt == len(job.lineage) and has_exited(report) and report.uploads_done
+
+    return [await job.server.wait_for_report(pod.incarnation, "the uploads", is_stored) for pod in job.pods.values()]
+
+
+def read_results(run: CheckpointRepository) -> dict:
+    return {
+        name: content for name, content in read_newest_files(run).items() if name.startswith(("run/", "pod-1/run/"))
+    }
+
+
+def write(name: str, text: str) -> str:
+    return f"Path('run').mkdir(exist_ok=True); Path('run/{name}').write_text(f'{text}')"
+
+
+async def test_files_since_the_first_step_are_stored_without_downloads_and_tokens(job: Job, run, tmp_path) -> None:
+    await job.launch(FRAMEWORK, shared=False)
+    await job.execute(f"{DOWNLOAD}; {STEP.format(1)}; {write('same', '=')}; {write('rank', '{rank}')}; save(1)")
+    await job.execute(write("args.json", TOKEN), 0)
+    export = f"""
+final = Path('{tmp_path}/elsewhere'); final.mkdir()
+with checkpoints.exports.writing(final):
+    (final / 'config.json').write_text('config'); (final / 'model.safetensors').write_text('weights')"""
+    await job.execute(export, 0)
+    reports = await end(job, 0)
+    assert read_results(run) == {"run/same": b"=", "run/rank": b"0", "pod-1/run/rank": b"1"}
+    files = read_newest_files(run)
+    assert "checkpoint-1/rank_0.bin" in files and "data.bin" not in files
+    assert {b"config", b"weights"} <= set(files.values())
+    chunks = b"".join(run.chunks.read_chunk(name, range(size)) for name, size in run.chunks.list_chunks().items())
+    assert b"downloaded" not in chunks and TOKEN.encode() not in chunks
+    assert "run/args.json: it holds a credential" in reports[0].checkpoint_use.omitted_results
+    assert not any(report.warnings for report in reports), "a warning of the agent would fail the job"
+
+
+async def test_a_real_optimizer_step_separates_a_download_from_the_results(job: Job, run) -> None:
+    await job.launch(FRAMEWORK, shared=False, nodes=1)
+    await job.execute(f"""
+import torch
+net = torch.nn.Linear(4, 4); optimizer = torch.optim.SGD(net.parameters())
+net(torch.ones(4)); {DOWNLOAD}
+for _ in range(3): net(torch.ones(4)).sum().backward(); optimizer.step()
+{write("test.json", "1")}; torch.save({{'hub_token': '{TOKEN}'}}, 'run/training_args.bin')""")
+    await end(job, 0)
+    assert read_results(run) == {"run/test.json": b"1"}
+    assert "data.bin" not in read_newest_files(run)
+
+
+async def test_a_reported_save_counts_before_the_first_step_but_brings_no_download(job: Job, run, tmp_path) -> None:
+    await job.launch(FRAMEWORK, shared=False, nodes=1)
+    export = "with checkpoints.exports.writing(Path('{0}')): Path('{0}/model.safetensors').write_text('{1}')\n"
+    (tmp_path / "early").mkdir()
+    await job.execute(export.format(tmp_path / "early", "early"))
+    await job.execute(f"{DOWNLOAD}; {STEP.format(1)}; save(1); time.sleep(0.05)")
+    await job.execute(export.format(".", "late"))
+    await end(job, 0)
+    contents = set(read_newest_files(run).values())
+    assert {b"early", b"late"} <= contents and b"downloaded" not in contents
+
+
+async def test_results_outlive_restarts_and_are_never_restored(job: Job, run) -> None:
+    await job.launch(FRAMEWORK, shared=False, nodes=1)
+    await job.execute(f"{STEP.format(1)}; save(1); {write('first', '1')}; {write('log', 'old')}")
+    await job.wait_for_commit("1.a1")
+    await end(job, 1)
+
+    job.create_pod(0, FRAMEWORK, shared=False, nodes=1)
+    await job.stop_ranks()
+    await job.start(CheckpointId(1, 1))
+    await job.wait_for_training("{root}/checkpoint-1")
+    assert not (job.pods[0].directory / "run").exists()
+    await job.execute(f"{DOWNLOAD}; {STEP.format(2)}; save(2); {write('second', '2')}; {write('temporary', 'x')}")
+    await job.wait_for_commit("2.a2")
+    await end(job, 1)
+    assert read_results(run) == {"run/first": b"1", "run/log": b"old", "run/second": b"2", "run/temporary": b"x"}
+
+    await job.stop_ranks()
+    await job.start(CheckpointId(2, 2), keep_last=1)
+    await job.wait_for_training("{root}/checkpoint-2")
+    await job.execute(f"{DOWNLOAD}; {STEP.format(3)}; save(3); {write('log', 'new')}; os.remove('run/temporary')")
+    await job.wait_for_commit("3.a3")
+    await end(job, 0)
+    assert read_results(run) == {"run/first": b"1", "run/log": b"new", "run/second": b"2"}
+    assert "data.bin" not in read_newest_files(run)
+
+
+async def test_a_program_without_steps_keeps_what_it_writes_to_a_path_in_its_arguments(
+    agent_server: FakeAgentServer, new_agent: NewAgent, s3: S3Server, run, tmp_path: Path
+) -> None:
+    output, volume = tmp_path / "output", tmp_path / "volume"
+    volume.mkdir()
+    (volume / "old").write_text("old")
+    script = (
+        "import os, sys; out = sys.argv[1][6:]; os.mkdir(out)\nfor d in out, sys.argv[2]: open(d + '/m', 'w').write(d)"
+    )
+    agent = new_agent(
+        command=(sys.executable, "-c", script, f"--out={output}", str(volume)),
+        environment=s3.environment(),
+        store=s3.config(),
+        checkpoint_directory="",
+        persistent_paths=(str(volume),),
+    )
+    await request_start(agent_server, agent)
+    await agent_server.wait_for_report(0, "the uploads", lambda report: has_exited(report) and report.uploads_done)
+    files = {name: content for name, content in read_newest_files(run).items() if name != "agent.log"}
+    assert files == {f"{output}/m".lstrip("/"): str(output).encode()}
