@@ -1643,7 +1643,7 @@ spec:
                     type: array
                     description: Glob patterns for files and directories that are never uploaded, restored or moved, such
                       as `cache` or `data/*.bin`. A pattern with a slash is matched against the path relative to the checkpoint
-                      directory, or to the working directory of `run`, and any other against each name.
+                      directory, the working directory or the directory in an argument, and any other against each name.
                     minItems: 1
                     maxItems: 32
                     x-kubernetes-list-type: atomic

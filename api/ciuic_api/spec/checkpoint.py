@@ -131,8 +131,8 @@ class Checkpoint(Schema):
     becomes `CIUIC_RESUME_FROM`. Saves that a supported framework reports always count."""
     exclude: Annotated[tuple[_PathPattern, ...] | None, Field(min_length=1, max_length=32)] = None
     """Glob patterns for files and directories that are never uploaded, restored or moved, such as `cache` or
-    `data/*.bin`. A pattern with a slash is matched against the path relative to the checkpoint directory, or to the
-    working directory of `run`, and any other against each name."""
+    `data/*.bin`. A pattern with a slash is matched against the path relative to the checkpoint directory, the
+    working directory or the directory in an argument, and any other against each name."""
     completion_marker: Annotated[
         str | None,
         checked(

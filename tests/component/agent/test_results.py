@@ -91,12 +91,12 @@ async def test_a_reported_save_counts_before_the_first_step_but_brings_no_downlo
 
 
 async def test_results_outlive_restarts_and_are_never_restored(job: Job, run) -> None:
-    await job.launch(FRAMEWORK, shared=False, nodes=1)
+    await job.launch(FRAMEWORK, shared=True, nodes=1)
     await job.execute(f"{STEP.format(1)}; save(1); {write('first', '1')}; {write('log', 'old')}")
     await job.wait_for_commit("1.a1")
     await end(job, 1)
 
-    job.create_pod(0, FRAMEWORK, shared=False, nodes=1)
+    job.create_pod(0, FRAMEWORK, shared=True, nodes=1)
     await job.stop_ranks()
     await job.start(CheckpointId(1, 1))
     await job.wait_for_training("{root}/checkpoint-1")
