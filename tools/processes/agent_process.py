@@ -78,6 +78,10 @@ class AgentProcess:
             self.config = structs.replace(self.config, private_shm_directory=None)
         # Use a short path, because Unix socket paths are limited to 107 characters.
         self._scratch = tempfile.TemporaryDirectory(prefix="agent-")
+        log = self.directory / "agent.log"
+        if not log.is_symlink():  # In a hidden directory, the log is not taken for a result of the command.
+            (self.directory / ".logs").mkdir(exist_ok=True)
+            log.symlink_to(".logs/agent")
         token = self.directory / "token"
         token.write_text(f"token-{self.incarnation}\n")
         environment = {
@@ -99,7 +103,7 @@ class AgentProcess:
             preload="ciuic_agent.main_loop",
             environment=add_time_scale(environment),
             directory=self.working_directory or self.directory,
-            log=self.directory / "agent.log",
+            log=log,
         )
 
     async def wait_for_log(self, text: str) -> None:

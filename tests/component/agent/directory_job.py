@@ -51,7 +51,7 @@ BEGIN
 print(f"training from {origin};", flush=True)
 while True:
     if Path("command").exists():
-        exec(Path("command").rename("executed").read_text())
+        exec(Path("command").rename(".logs/command").read_text())
     time.sleep(0.02)
 """
 FRAMEWORK = SCRIPT.replace("BEGIN", 'origin = checkpoints.begin_stage("Test", root) or ""')
@@ -83,7 +83,9 @@ class Job:
             self.pods[slot].kill()
             incarnation = self.pods[slot].incarnation + 2
         root = self.roots[slot] = self.base / ("shared" if shared else f"disk-{incarnation}") / "output"
-        write_file(self.base / "train.py", script)
+        program = self.base / "train.py"
+        if not program.exists() or program.read_text() != script:  # The other pod would take it for a result.
+            write_file(program, script)
         self.pods[slot] = self.new_agent(
             incarnation=incarnation,
             command=(sys.executable, str(self.base / "train.py"), str(root)),

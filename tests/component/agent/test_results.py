@@ -134,5 +134,4 @@ async def test_a_program_without_steps_keeps_what_it_writes_to_a_path_in_its_arg
     )
     await request_start(agent_server, agent)
     await agent_server.wait_for_report(0, "the uploads", lambda report: has_exited(report) and report.uploads_done)
-    files = {name: content for name, content in read_newest_files(run).items() if name != "agent.log"}
-    assert files == {f"{output}/m".lstrip("/"): str(output).encode()}
+    assert read_newest_files(run) == {f"{output}/m".lstrip("/"): str(output).encode()}
