@@ -282,7 +282,7 @@ def _list_attempt(job: JobSummary) -> _Rows:
             text += ", from step 0"
         yield "attempt", text
     if job.run_start:
-        yield "run", f"new since attempt {job.run_start}; the run of an earlier job is kept"
+        yield "run", f"new since attempt {job.run_start}; the earlier run is kept"
     failure = job.last_failure
     is_fresh = failure is not None and failure.attempt >= job.attempt - 1 and has_nothing_to_resume(failure)
     if job.start is not None and job.start.attempt == job.attempt and not is_fresh:

@@ -162,6 +162,20 @@ class NewStage:
         if self.previous is not None:
             _get_marker("recurred", self.previous).touch()
 
+    def find_retrained_stage(self) -> TrainingStage | None:
+        """Return the finished stage whose place this new one takes, if a later stage has yet to be resumed.
+
+        That stage's checkpoint would replace whatever this one trains.
+        """
+        restored = self._briefing.stages
+        in_place = [stage for stage in restored if stage.directory and stage.directory == self.stage.directory]
+        if self.previous is not None or len(in_place) != 1 or in_place[0] is restored[-1]:
+            return None
+        stage, last = in_place[0], restored[-1]
+        if last.checkpoint is None or any(_get_marker("recurred", other).exists() for other in (stage, last)):
+            return None
+        return stage if f"finished/{stage.identity}" in self._briefing.marks else None
+
     def find_displaced_stage(self) -> TrainingStage | None:
         """Return the unfinished, restored stage in whose place this new one would train.
 

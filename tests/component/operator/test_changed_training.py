@@ -8,13 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import workloads
+from tests.support import environments, workloads
 from tests.support.cluster.commands import bind_command
 from tools.processes.kubelet import Pods
 from tools.processes.s3_server import S3Server
 from tools.processes.waiting import eventually
 
-pytestmark = pytest.mark.suite("components")
 SCRIPT = Path(workloads.__path__[0], "changing_training.py")
 
 
@@ -29,12 +28,13 @@ class Training:
         self.job.kubectl("create", "secret", "generic", "keys", *keys)
 
     def apply(self, model):
+        self.apply_command(sys.executable, SCRIPT, self.output, model, self.data)
+
+    def apply_command(self, *command):
         s3 = {"endpoint": self.s3.endpoint, "region": "us-east-1"}
         store = {"path": f"s3://{self.s3.bucket}/runs", "s3": s3, "secretName": "keys"}
-        command = [sys.executable, str(SCRIPT), str(self.output), model, str(self.data)]
-        self.job.apply(
-            nodes=1, command=command, checkpoint=store if self.has_store else {"directory": str(self.output)}
-        )
+        checkpoint = store if self.has_store else {"directory": str(self.output)}
+        self.job.apply(nodes=1, command=list(map(str, command)), checkpoint=checkpoint)
 
     def run_plugin(self, *arguments):
         bind_command(sys.executable, self.job.api.kubeconfig)("-m", "ciuic_cli", *arguments, "-n", self.job.namespace)
@@ -75,6 +75,7 @@ async def training(operator, job, tmp_path):
     print(job.status(), pods.log())
 
 
+@pytest.mark.suite("components")
 @pytest.mark.parametrize(("has_volume", "has_store"), [(False, True), (True, True), (True, False)])
 async def test_refused_edit_is_undone_accepted_or_starts_a_new_run(training, has_volume, has_store):
     training.has_store = has_store
@@ -103,6 +104,7 @@ async def test_refused_edit_is_undone_accepted_or_starts_a_new_run(training, has
     assert not has_store or list(training.s3.bucket_path.rglob("*6.a*")), "the earlier run is kept"
 
 
+@pytest.mark.suite("components")
 async def test_script_with_other_data_starts_over_and_its_alert_leads_back(training, monkeypatch):
     monkeypatch.setenv("CIUIC_TRUSTED_STORES", training.s3.endpoint)  # No pod could read the store for the plugin.
     training.apply("small")
@@ -120,3 +122,33 @@ async def test_script_with_other_data_starts_over_and_its_alert_leads_back(train
     (command,) = re.findall("`kubectl deepseek ([^`]*)`", find_advice())
     training.run_plugin(*command.split())
     await training.expect("small on split 1", 2)
+
+
+@pytest.mark.suite("frameworks")
+@pytest.mark.parametrize("framework", ["lightning", "transformers"])
+async def test_framework_resumes_after_a_harmless_edit_but_not_with_another_rate(training, framework):
+    python = environments.install("lightning") / "bin" / "python" if framework == "lightning" else sys.executable
+    command = (python, SCRIPT.with_name("edited_framework.py"), framework, training.output)
+
+    async def wait_for_save(attempt):
+        def is_stored():
+            status = training.job.status()
+            assert status.get("state") != "Failed"
+            return status.get("checkpoints", {}).get("lastCommitted", {}).get("attempt") == attempt
+
+        await eventually("a stored checkpoint", is_stored)
+
+    def read_log(attempt):
+        (log,) = (pod.log for pod in training.pods.agents.values() if f"attempt {attempt}: starting" in pod.log)
+        return log.partition(f"attempt {attempt}: starting")[2]
+
+    training.apply_command(*command, 0.1)
+    await wait_for_save(1)
+    training.apply_command(*command, 0.1, "--harmless")
+    await wait_for_save(2)
+    assert " at rate 0.1." in read_log(2) and "step 1 at" not in read_log(2)
+
+    training.apply_command(*command, 0.001)
+    status = await training.job.wait_for_status("the refusal", state="Failed")
+    assert status["reason"] == "RunHasOtherSettings" and "learning rate" in status["message"]
+    assert " at rate " not in read_log(3)

@@ -88,6 +88,10 @@ class Resume:
         if checkpoint is not None and not requested and not self._is_same_training(new):
             new.separate()
             return None
+        if not requested and self.obstacle is None and (retrained := new.find_retrained_stage()):
+            author, difference = new.compare(retrained)
+            if author is Author.EDIT and difference:
+                self._refuse_edit(difference)
         new.mark_recurred()
         return checkpoint
 

@@ -36,7 +36,7 @@ class Job:
     def seen(self):
         return self.events.record.observations
 
-    def train(self, facts=FACTS, *, setting=0, rate=0.1, requested=None, finishes=False, **briefing):
+    def train(self, facts=FACTS, *, setting=0, rate=0.1, requested=None, finishes=False, out="out", **briefing):
         """Return the attempt whose checkpoint the stage is given, or None."""
         self.attempt += 1
         directory = self.base / f"attempt-{self.attempt}"
@@ -46,7 +46,7 @@ class Job:
         write_instruction(directory, replace(Briefing("uid", stages, marks=self.marks, step=len(stages)), **briefing))
         write_instruction(directory, processes.Reply(10**6), os.getpid())
         self.events = events = CheckpointEvents()
-        checkpoint = events.begin_stage("Trainer", self.base / "out", [setting], facts=facts, requested=requested)
+        checkpoint = events.begin_stage("Trainer", self.base / out, [setting], facts=facts, requested=requested)
         events.report_first_step(events.stages.to_job_step(10 if checkpoint else 0))
         events.resume.check_learning_rate(SimpleNamespace(defaults={"lr": rate}))
         stage = events.stages.current
@@ -142,6 +142,20 @@ def test_edit_that_the_checkpoint_would_override_is_refused_until_it_is_undone_o
     assert job.train() == 1
     assert job.train(**change, **EDITED, accepts_changes=True) == 3
     assert job.train(**change, **EDITED) == 4
+
+
+def test_edit_of_a_finished_stage_is_refused_if_a_later_checkpoint_would_replace_its_result(job):
+    job.train(finishes=True)
+    job.train(out="second")
+    with pytest.raises(SystemExit):
+        job.train(setting=1, **EDITED)
+    assert "other settings" in job.seen.overridden_edit
+    assert job.train(setting=1, **EDITED, accepts_changes=True) is None
+
+
+def test_new_stage_after_an_edit_may_use_the_directory_of_a_finished_one(job):
+    job.train(finishes=True)
+    assert job.train(setting=1, **EDITED) is None
 
 
 def test_other_edit_resumes_and_is_then_no_edit_anymore(job):
