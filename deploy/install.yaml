@@ -2778,6 +2778,11 @@ spec:
                 type: string
                 description: When the job completed or failed, in RFC 3339 format.
                 format: date-time
+              resultsUri:
+                type: string
+                description: The directory with the exported model or the plain result files of a completed job, such as `s3://BUCKET/PREFIX/NAMESPACE/NAME/results/`.
+                  It is absent if the job has neither.
+                maxLength: 2048
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.

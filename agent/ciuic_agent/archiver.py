@@ -26,7 +26,7 @@ from ciuic_api.names import SPARE
 from ciuic_api.records import AttemptStart, Commit, History
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import AgentState, Directive, Report
-from ciuic_store.backends.base import StoreError
+from ciuic_store.backends.base import Store, StoreError, StoreRejectedError
 from ciuic_store.backends.factory import open_store
 from ciuic_store.redaction import redact, redact_document
 from ciuic_store.run_archive import SEGMENT_BYTES, RunArchive, RunSummary, Segment
@@ -55,6 +55,7 @@ class Archiver:
         self._worker = Worker("archive", self._write_until_stopped)
         backlog.on_filling = self._worker.wake
         self._errors = OnceLogger(logger)
+        self._pending_link = config.archived_job.link if config.archived_job else None
         self._changed = threading.Condition()
         """Guards the flush counters and the pending curves."""
         self._requested_flushes = self._finished_flushes = 0
@@ -171,10 +172,14 @@ class Archiver:
     # --- Writing ---
 
     @cached_property
+    def _store(self) -> Store:
+        assert self._config.store is not None
+        return open_store(self._config.store)
+
+    @cached_property
     def _archive(self) -> RunArchive:
-        store = self._config.store
-        assert store is not None
-        return RunArchive(open_store(store), store.prefix)
+        assert self._config.store is not None
+        return RunArchive(self._store, self._config.store.prefix)
 
     def _write_until_stopped(self) -> None:
         while not self._worker.stopping:
@@ -267,7 +272,18 @@ class Archiver:
     def _write_summary(self) -> None:
         if (summary := self._summary) is not None:
             self._archive.put_summary(summary)
+            self._write_link()
             self._stored_state = summary.state
+
+    def _write_link(self) -> None:
+        if self._pending_link is None:
+            return
+        assert self._config.store is not None
+        try:
+            self._store.put(self._pending_link, self._config.store.prefix.encode())
+        except StoreRejectedError as error:  # The job's keys may cover only its own path.
+            logger.warning("after this job is deleted, commands will need --store to find its run: %s", error)
+        self._pending_link = None
 
     def _write_failed_pods(self) -> None:
         if (pods := self._failed_pods) != self._stored_failed_pods:

@@ -137,8 +137,8 @@ class Client:
         """Return a job by its name. No request is sent, so a wrong name fails only when you use the job.
 
         The job may have been deleted: `Job.logs`, `Job.metrics` and `Job.download` then read the store. The keyword
-        arguments are needed only for a deleted job that did not use the namespace's store or the default
-        `checkpoint.run`.
+        arguments are needed only for a deleted job that did not use the bucket of the namespace's class, or that
+        is not the newest one with this name.
 
         Args:
             name: The name of the job.

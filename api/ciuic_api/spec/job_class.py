@@ -128,6 +128,12 @@ class JobClass:
         return dict(self.settings.get("checkpoint", {}))
 
     @property
+    def default_store_path(self) -> str | None:
+        """The class's own path. In a pinned class, `store` has the job's path instead."""
+        path: str | None = self.settings.get("defaultStorePath", self.store.get("path"))
+        return path
+
+    @property
     def pod_template(self) -> Json:
         return dict(self.settings.get("podTemplate", {}))
 
@@ -213,6 +219,7 @@ def pin_class(job: Json, job_class: JobClass) -> Json:
     own_path = find_store_path(job)
     if own_path and _is_same_bucket(own_path, job_class.store.get("path", "")):
         settings["checkpoint"] = job_class.store | {"path": own_path}
+        settings["defaultStorePath"] = job_class.store["path"]
     elif own_path:
         settings.pop("checkpoint", None)
     status = copy.deepcopy(job.get("status") or {})

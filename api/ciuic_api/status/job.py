@@ -649,6 +649,9 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """When the job was started, or last resumed, updated or retried, in RFC 3339 format."""
     completion_time: str | None = None
     """When the job completed or failed, in RFC 3339 format."""
+    results_uri: Annotated[str | None, Truncated(2048)] = None
+    """The directory with the exported model or the plain result files of a completed job, such as
+    `s3://BUCKET/PREFIX/NAMESPACE/NAME/results/`. It is absent if the job has neither."""
     warnings: Annotated[tuple[JobWarning, ...], Truncated(len(WARNINGS))] = ()
     """The current problems that do not change the job's state, with at most one entry for each reason."""
     conditions: Annotated[tuple[Condition, ...], Truncated(len(ConditionType))] = ()

@@ -59,6 +59,10 @@ class ShmLimit(enum.StrEnum):
         }[self]
 
 
+LINKS_DIRECTORY = "_links"
+"""The links to a namespace's runs are in this directory, beside the runs. No job can have its name."""
+
+
 class StoreConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The location of a run's checkpoints.
 
@@ -95,6 +99,8 @@ class ArchivedJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     owner: str | None = None
     spec: dict[str, Any] = {}
     """The spec as camelCase JSON, with hashes in place of the values of variables."""
+    link: str | None = None
+    """The key of the link to the run, if the run is elsewhere in the class's bucket. See `ciuic_store.run_links`."""
 
 
 class Attachment(msgspec.Struct, frozen=True, kw_only=True):

@@ -239,7 +239,7 @@ def fork_run(
     arguments = [f"{location.path}/{new_run}", f"--checkpoint={requested}"]
     if exit_code := run_in_pod(cluster, location, (*STORE_COMMAND, "fork"), arguments, print_line):
         raise typer.Exit(exit_code)
-    print_hint(f"To continue from it, apply a job with the same checkpoint.path and with checkpoint.run: {new_run}")
+    print_hint(f"To continue from it, apply a job with checkpoint.path: {location.path} and checkpoint.run: {new_run}")
 
 
 @app.command("pin")

@@ -13,7 +13,7 @@ import typer
 from ciuic_api.names import default_run
 from ciuic_cli.common.console import print_hint
 from deepseekjob.cluster import kube
-from deepseekjob.cluster.store import build_store_settings
+from deepseekjob.cluster.store import build_store_settings, find_newest_run
 from deepseekjob.errors import NotFoundError
 
 from .options import AllNamespaces, ClusterOptions, StoreEndpoint, StorePath, StoreSecret
@@ -70,6 +70,10 @@ def _find_route(cluster: kube.Cluster, name: str, settings: kube.Json) -> str:
         run_id = default_run(cluster.namespace, name).replace("/", runs.ID_SEPARATOR)
         with closing(runs.Stores(settings)) as stores:
             try:
+                default = stores.require(cluster, run_id)
+                newest = None if settings or cluster.is_local else find_newest_run(cluster, name, default)
+                if newest is not None and newest.found is not None:
+                    run_id = runs.format_run_id(default, newest.found.key)
                 queries.describe_run(stores, cluster, run_id)
             except NotFoundError:
                 raise missing from None

@@ -19,7 +19,7 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_cli.common.console import err, out, print_hint, print_result, print_warning
 from ciuic_cli.views.tables import render_section
-from ciuic_store.backends.base import ObjectInfo, Store, call_with_retries
+from ciuic_store.backends.base import ObjectInfo, Store, StoreError, call_with_retries
 from deepseekjob import Job
 from deepseekjob.cluster.job_summary import may_have_outputs, summarize_job
 from deepseekjob.cluster.kube import Cluster, Json
@@ -27,7 +27,7 @@ from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.machine import Machine
 from deepseekjob.cluster.ownership import ObjectKind
 from deepseekjob.cluster.purge import PurgePlan, PurgeRefusedError, list_owned_runs, plan_purge, purge_run
-from deepseekjob.cluster.store import locate_deleted_run, locate_run, open_run_store
+from deepseekjob.cluster.store import locate_deleted_run, locate_run, open_links, open_run_store
 from deepseekjob.cluster.store_pod import read_published
 from deepseekjob.errors import ClientError
 from deepseekjob.project.durations import parse_duration
@@ -136,10 +136,10 @@ def _delete_job(cluster: Cluster, body: Json) -> None:
         print_hint(f"To free the space:   kubectl deepseek delete {name} --purge{options}")
 
 
-def _format_run_options(cluster: Cluster, name: str, location: RunLocation) -> str:
+def _format_run_options(cluster: Cluster, name: str, location: RunLocation, *, names_run: bool = False) -> str:
     """Return the options that other commands need to find a run after its job has been deleted."""
     options: dict[str, str | None] = {}
-    if location.run != names.default_run(location.namespace, name):
+    if names_run or location.run != names.default_run(location.namespace, name):
         options["run"] = location.run
     default_path = ""
     with suppress(ClientError):
@@ -185,8 +185,9 @@ def _purge_job(cluster: Cluster, name: str, settings: Json, *, is_confirmed: boo
         try:
             _purge(cluster, store, plan)
         except BaseException:
-            command = f"kubectl deepseek delete {name} --purge{_format_run_options(cluster, name, location)}"
-            print_hint(f"The purge did not finish. To continue:  {command}")
+            # Once the job's summary is gone, the name alone would lead to an older job in another path.
+            options = _format_run_options(cluster, name, location, names_run=not cluster.is_local)
+            print_hint(f"The purge did not finish. To continue:  kubectl deepseek delete {name} --purge{options}")
             raise
 
 
@@ -286,9 +287,20 @@ def _purge(cluster: Cluster, store: Store, confirmed: PurgePlan) -> None:
     plan = call_with_retries(partial(select, store, location, owner.name, owner.uid, owner.cluster, jobs))
     with Progress(console=err, transient=True, disable=not err.is_terminal) as bar:
         purge_run(store, plan, partial(bar.advance, bar.add_task("Deleting", total=len(plan.objects))))
+    _delete_links(cluster, store, plan)
     print_result(f"Purged {location.uri}: {format_count(len(plan.objects), 'object')}, {_format_size(plan.objects)}.")
     if kept := sorted({entry.key.removeprefix(f"{location.prefix}/").partition("/")[0] for entry in plan.kept}):
         print_result(f"Kept {_format_size(plan.kept)} that others may use: {', '.join(kept[:10])}")
+
+
+def _delete_links(cluster: Cluster, store: Store, plan: PurgePlan) -> None:
+    """Delete the links to the purged jobs. One that stays is harmless, because readers check its run."""
+    if cluster.is_local:
+        return
+    with suppress(ClientError, StoreError):
+        default = locate_deleted_run(cluster, plan.owner.name, {})
+        if default and (default.root_uri, default.address) == (plan.location.root_uri, plan.location.address):
+            open_links(store, default).delete(plan.owner.name, plan.ownership.uids)
 
 
 def _wait_for_pods(cluster: Cluster, job_uid: str) -> None:

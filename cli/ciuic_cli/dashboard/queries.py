@@ -15,6 +15,7 @@ from ciuic_api.pod_log import LogLine, parse_line, parse_marker
 from ciuic_api.records import History
 from ciuic_api.status.job import InternalState
 from ciuic_api.terminal import remove_controls
+from ciuic_api.wire.agent_config import LINKS_DIRECTORY
 from ciuic_store.backends.base import StoreError
 from ciuic_store.run_archive import RunArchive, RunSummary, list_runs
 from deepseekjob.cluster import records
@@ -23,13 +24,14 @@ from deepseekjob.cluster.job_log import JobLog, LogFilter, build_archive_opener,
 from deepseekjob.cluster.job_summary import JobSummary, read_preflight, summarize_job
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
+from deepseekjob.cluster.store import open_links
 from deepseekjob.errors import NotFoundError
 
 from . import advice
 from .incidents import describe_incident
 from .lost_time import break_down_time
 from .rank_grid import build_rank_grid
-from .runs import ID_SEPARATOR, Stores, describe_archived_run, describe_job_run
+from .runs import ID_SEPARATOR, Stores, describe_archived_run, describe_job_run, format_run_id
 
 POD_LOG_LINES = 4000
 """This many lines are read from a pod, whose ranks share one log."""
@@ -123,9 +125,11 @@ def list_deleted_jobs(stores: Stores, cluster: Cluster) -> Json:
         summaries = list_runs(store, location.prefix)
         with suppress(StoreError):  # Runs with a chosen name are here, but the keys may be limited to the namespace.
             summaries |= list_runs(store, location.path_prefix)
+        linked = open_links(store, location).list_linked()
+    # The page addresses a run in another path by its link, so that a URL cannot name that path.
+    summaries |= {run.key: run.job for run in linked if run.job == run.last_job and run.prefix not in summaries}
     runs = [
-        describe_archived_run(summary)
-        | {"id": prefix.removeprefix(location.path_prefix).strip("/").replace("/", ID_SEPARATOR)}
+        describe_archived_run(summary) | {"id": format_run_id(location, prefix)}
         for prefix, summary in sorted(summaries.items(), key=lambda entry: -entry[1].created)
         if summary.namespace == cluster.namespace and summary.uid not in existing
     ]
@@ -153,8 +157,15 @@ def read_run_log(stores: Stores, cluster: Cluster, run: str, rank: str, page: st
 
 def _find_run(stores: Stores, cluster: Cluster, run: str) -> tuple[RunLocation, RunSummary]:
     location = stores.require(cluster, run)
+    summary = None
     with stores.open(cluster, location) as store:
-        summary = RunArchive(store, location.prefix).read_summary()
+        match run.split(ID_SEPARATOR):
+            case [cluster.namespace, directory, name, uid] if directory == LINKS_DIRECTORY:
+                for linked in open_links(store, location).list_linked(name):
+                    if linked.job.uid == uid and linked.last_job.namespace == cluster.namespace:
+                        return location.move_to(linked.prefix), linked.last_job
+            case _:
+                summary = RunArchive(store, location.prefix).read_summary()
     if summary is None:
         raise NotFoundError(f"there is no archived run in {location.uri}")
     return location, summary

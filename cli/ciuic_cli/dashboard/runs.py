@@ -103,6 +103,11 @@ class Stores:
             connection.resources.close()
 
 
+def format_run_id(store: RunLocation, key: str) -> str:
+    """Return the address of a run from its prefix or the key of its link, which are below the path of `store`."""
+    return key.removeprefix(store.path_prefix).strip("/").replace("/", ID_SEPARATOR)
+
+
 def describe_job_run(job: Json, summary: JobSummary) -> Json:
     spec = job.get("spec") or {}
     return {

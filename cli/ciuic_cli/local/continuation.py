@@ -190,7 +190,9 @@ def continue_recorded(job: Json, previous: RecordedJob, stored: StoredRun | None
             f" command does not name; use --store {old_checkpoint['path']} as before, or --name NEW_NAME"
         )
     if is_forced and status.state is State.COMPLETE:
-        status = status.model_copy(update={"state": State.SUSPENDED, "success": None, "completion_time": None})
+        status = status.model_copy(
+            update={"state": State.SUSPENDED, "success": None, "completion_time": None, "results_uri": None}
+        )
     if status.state is State.COMPLETE:
         _refuse_changed_scripts(job, previous.written)
     _protect_original(previous, status, is_forced=is_forced)

@@ -10,6 +10,7 @@ from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME
 from ciuic_api.spec.job_class import read_pinned_class
 from ciuic_api.wire.agent_config import StoreConfig, find_store_directory
 from ciuic_store.local_files import is_plain_path
+from ciuic_store.run_links import FoundRun
 from deepseekjob.errors import ClientError
 
 from .job_summary import get_annotations
@@ -35,6 +36,8 @@ class RunLocation:
     """The job, if it is known. Whoever may edit it has chosen all other fields, except `class_template`."""
     class_template: Json = field(default_factory=dict)
     """The pod template of the job's class, or of the namespace's default class. An administrator has written it."""
+    found: FoundRun | None = None
+    """The result of the search, if the run was found by the name of a deleted job."""
 
     @classmethod
     def from_settings(cls, namespace: str, name: str, checkpoint: Json, job: Json | None = None) -> "RunLocation":
@@ -58,6 +61,13 @@ class RunLocation:
             return None
         location = cls.from_settings(metadata["namespace"], metadata["name"], checkpoint | {"path": path}, job)
         return replace(location, class_template=read_pinned_class(job).pod_template)
+
+    def move_to(self, prefix: str) -> "RunLocation":
+        """Return the location of the run with another key prefix, in the same bucket and with the same keys."""
+        if prefix.startswith(f"{self.path_prefix}/"):
+            return replace(self, run=prefix.removeprefix(f"{self.path_prefix}/"))
+        segments = prefix.split("/")  # A default run has two segments.
+        return replace(self, path="/".join([self.root_uri, *segments[:-2]]), run="/".join(segments[-2:]))
 
     def check(self) -> None:
         """Raise ClientError unless the run is a directory below the root of a bucket or a volume."""

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import partial
 from pathlib import Path, PurePosixPath
 
@@ -17,7 +18,7 @@ from ciuic.protocol.units import format_bytes
 from ciuic_api import names
 from ciuic_api.spec.pod.template import build_effective_template
 from ciuic_api.spec.pod.validation import find_trainer_container
-from ciuic_api.status.job import INACTIVE_STATES
+from ciuic_api.status.job import INACTIVE_STATES, State
 from ciuic_api.training.spec import EXPORT_DIRECTORY
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 from ciuic_store.backends.base import PART_BYTES, ObjectInfo, Store, StoreError, StoreUnreachableError
@@ -32,7 +33,7 @@ from ciuic_store.versions import merge_parts, open_newest_version
 from deepseekjob.cluster.job_summary import read_status
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
-from deepseekjob.cluster.store import open_run_store
+from deepseekjob.cluster.store import describe_run, format_date, open_run_store
 from deepseekjob.cluster.store_pod import SERVER_RESPONSE_SECONDS, index_by_slot, list_running_pods
 from deepseekjob.errors import ClientError
 from deepseekjob.notices import report_hint, report_warning
@@ -71,7 +72,9 @@ def download_results(cluster: Cluster, location: RunLocation, attempt: int | Non
     """Download the export of the built-in trainer, or else a script's files. Raises ClientError or OSError."""
     job = location.job
     if job is not None and "training" in job["spec"]:
-        return _download_export(cluster, location, job["spec"], attempt, target)
+        created = datetime.fromisoformat(job["metadata"]["creationTimestamp"]).timestamp()
+        unfinished_since = None if read_status(job).state is State.COMPLETE else created
+        return _download_export(cluster, location, job["spec"], attempt, target, unfinished_since)
     if job is not None and attempt is None and read_status(job).state not in INACTIVE_STATES and not cluster.is_local:
         download = _download_from_pods(cluster, location, job["spec"], target)
         if download is not None:
@@ -79,16 +82,27 @@ def download_results(cluster: Cluster, location: RunLocation, attempt: int | Non
     with open_run_store(cluster, location) as store:
         # Only the archive knows whether a deleted job has used the built-in trainer.
         summary = RunArchive(store, location.prefix).read_summary() if job is None else None
+        if summary is not None and location.found is None and not cluster.is_local:
+            report_hint(f"Using {describe_run(location, summary)}.")
         if summary is None or "training" not in summary.spec:
             return _download_version(store, location, attempt, target)
-    return _download_export(cluster, location, summary.spec, attempt, target)
+    unfinished_since = None if summary.state == State.COMPLETE else summary.created
+    return _download_export(cluster, location, summary.spec, attempt, target, unfinished_since)
 
 
 def _download_export(
-    cluster: Cluster, location: RunLocation, spec: Json, attempt: int | None, target: Target
+    cluster: Cluster,
+    location: RunLocation,
+    spec: Json,
+    attempt: int | None,
+    target: Target,
+    unfinished_since: float | None,
 ) -> Download:
     """Download the model that the built-in trainer has exported or, if only `logs` is selected, the files of its
-    trackers."""
+    trackers.
+
+    `unfinished_since` is the Unix time at which the job was created, or None if it has completed.
+    """
     if attempt is not None:
         raise ClientError("--attempt selects the files of a command, but this job uses the built-in trainer; remove it")
     if target.include and all(pattern.partition("/")[0] == "logs" for pattern in target.include):
@@ -103,6 +117,13 @@ def _download_export(
                 f"{export.uri} has no complete model. It is exported after the last step of a fine-tune, or with"
                 " training.export; `kubectl deepseek checkpoints export` converts a checkpoint at any time"
             )
+        if unfinished_since is not None:  # A job replaces the export of an earlier one only when it completes.
+            exported = max(entry.modified for entry in store.list(f"{export.prefix}/")).timestamp()
+            if exported < unfinished_since:
+                report_warning(
+                    f"the job has not completed, and {export.uri} has the model that an earlier job exported on"
+                    f" {format_date(exported)}"
+                )
         return _download("the exported model", files, target)
 
 

@@ -12,12 +12,14 @@ unless the user has listed the endpoint in CIUIC_TRUSTED_STORES.
 """
 
 import re
+import shlex
 import socket
 import threading
 import urllib.parse
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN
@@ -28,8 +30,11 @@ from ciuic_store.backends.remote import RemoteStore
 from ciuic_store.local_files import is_plain_path
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.pins import PinRefusedError
+from ciuic_store.run_archive import RunSummary
+from ciuic_store.run_links import RunLinks
 from ciuic_store.selection import ExportError
 from deepseekjob.errors import ApiRejectedError, ClientError, NotFoundError
+from deepseekjob.notices import report_warning
 
 from .kube import Cluster, Json, merge_class
 from .location import AWS_ENDPOINT, RunLocation, format_endpoint
@@ -42,7 +47,7 @@ def locate_run(cluster: Cluster, name: str, checkpoint: Json | None = None) -> R
     """Locate the run of a job, which may have been deleted. Raises ClientError.
 
     `checkpoint` has settings from the command line. With a path, they are used instead of the job's. Otherwise, a
-    deleted job is looked up in the store of the namespace's default class.
+    deleted job is looked up in the store of the namespace's default class, as in `find_newest_run`.
     """
     checkpoint = checkpoint or {}
     if not checkpoint.get("path") and (job := cluster.find_job(name)):
@@ -51,12 +56,20 @@ def locate_run(cluster: Cluster, name: str, checkpoint: Json | None = None) -> R
         if cluster.is_local:
             raise ClientError(f"run {name} has no store; its files are where its command has written them")
         raise ClientError(f"job {name} has no store, so nothing of it is kept outside its pods; set checkpoint.path")
-    if location := locate_deleted_run(cluster, name, checkpoint):
-        return location
-    raise NotFoundError(
-        f"there is no DeepSeekJob {name} in namespace {cluster.namespace}; `kubectl deepseek list -A` lists the jobs of"
-        " all namespaces. If the job was deleted, name its store with --store"
+    default = locate_deleted_run(cluster, name, checkpoint)
+    if default is None:
+        raise NotFoundError(
+            f"there is no DeepSeekJob {name} in namespace {cluster.namespace}; `kubectl deepseek list -A` lists the"
+            " jobs of all namespaces. If the job was deleted, name its store with --store"
+        )
+    if checkpoint or cluster.is_local:
+        return default
+    if newest := find_newest_run(cluster, name, default):
+        return newest
+    report_warning(
+        f"job {name} does not exist, and {default.path} has no record of it. If it had another store, add --store"
     )
+    return default
 
 
 def locate_deleted_run(cluster: Cluster, name: str, checkpoint: Json) -> RunLocation | None:
@@ -67,6 +80,50 @@ def locate_deleted_run(cluster: Cluster, name: str, checkpoint: Json) -> RunLoca
     job = {"metadata": {"namespace": cluster.namespace, "name": name}, "spec": {"checkpoint": checkpoint}}
     location = RunLocation.from_job(merge_class(job, cluster.find_class()))
     return location and replace(location, job=None)
+
+
+def find_newest_run(cluster: Cluster, name: str, default: RunLocation) -> RunLocation | None:
+    """Locate the run of the newest deleted job with this name in a bucket or volume, and tell the user which it is.
+
+    `default` is where the class would put the run. Raises ClientError. The notice is a warning, because a later job may
+    have had another store, and because the Python client does not print hints by default.
+    """
+    with open_run_store(cluster, default) as store:
+        found = open_links(store, default).find_newest(name)
+    if found is None:
+        return None
+    last = found.last_job
+    location = replace(default.move_to(found.prefix), found=found)
+    if last.namespace != default.namespace:
+        options = shlex.join(["--store", location.path, "--run", location.run])
+        raise ClientError(
+            f"the run of the deleted job {name}, {location.uri}, belongs to job {last.namespace:.63}/{last.name:.63}"
+            f" now; to use it all the same, add {options}"
+        )
+    notice = f"job {name} was deleted. Using {describe_run(location, last)}."
+    if last.uid != found.job.uid:
+        notice += f" That is not the newest job named {name}, which was created on {format_date(found.job.created)}."
+    report_warning(f"{notice} For another run, add --store or --run")
+    return location
+
+
+def open_links(store: Store, default: RunLocation) -> RunLinks:
+    """Return the links of a namespace. `default` is any location with the path of its class."""
+    return RunLinks(store, f"{default.path_prefix}/{default.namespace}".lstrip("/"), default.namespace)
+
+
+def describe_run(location: RunLocation, job: RunSummary) -> str:
+    """Name a run with the job that last trained it, and that job's date and last state."""
+    state = job.final_state or "unfinished"
+    return f"the run {location.uri} of job {job.name:.63} (created on {format_date(job.created)}, {state:.20})"
+
+
+def format_date(seconds: float) -> str:
+    """Format a Unix time from a store."""
+    try:
+        return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    except (OverflowError, ValueError, OSError):  # A tenant has written the number.
+        return "an unknown date"
 
 
 @contextmanager

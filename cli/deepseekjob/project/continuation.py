@@ -11,7 +11,7 @@ from pathlib import PurePosixPath
 from ciuic.protocol.units import format_bytes
 from ciuic_api.names import default_run
 from ciuic_api.plurals import format_count
-from ciuic_api.spec.job_class import JobClass
+from ciuic_api.spec.job_class import JobClass, find_store_path
 from ciuic_api.spec.pod.template import build_effective_template
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.status.job import TERMINAL, State
@@ -23,7 +23,7 @@ from ciuic_store.selection import LATEST, list_current_checkpoints, select_loada
 from deepseekjob.cluster.job_summary import read_status
 from deepseekjob.cluster.kube import Cluster, Json, merge_class
 from deepseekjob.cluster.location import RunLocation
-from deepseekjob.cluster.store import open_run_store
+from deepseekjob.cluster.store import find_newest_run, open_run_store
 from deepseekjob.cluster.store_pod import STORE_COMMAND, run_in_pod
 from deepseekjob.errors import ClientError, NotFoundError
 from deepseekjob.notices import report_hint, report_warning
@@ -52,7 +52,7 @@ def plan_continuation(cluster: Cluster, name: str, job: Json, job_class: JobClas
     if target is None:
         raise ClientError(f"the new job has no store; add the --store options of job {name}")
     earlier = cluster.find_job(name)
-    source = _locate_source(name, earlier, target)
+    source = _locate_source(cluster, name, earlier, target, uses_class_store=not find_store_path(job))
     if source.run == target.run and name != new_name:  # Both jobs come from a file that names its run.
         target = replace(target, run=default_run(cluster.namespace, new_name))
     ranks = effective["spec"].get("nodes", 1) * effective["spec"].get("ranksPerNode", 1)
@@ -99,11 +99,17 @@ def _warn_about_size(name: str, earlier_spec: Json, spec: Json) -> None:
         )
 
 
-def _locate_source(name: str, earlier: Json | None, target: RunLocation) -> RunLocation:
+def _locate_source(
+    cluster: Cluster, name: str, earlier: Json | None, target: RunLocation, *, uses_class_store: bool
+) -> RunLocation:
     """Locate the other job's run in the new job's store. That job must not choose where the new one's code is sent."""
     if earlier is None:
-        return replace(target, run=default_run(target.namespace, name))
-    location = RunLocation.from_job(earlier)
+        default = replace(target, run=default_run(target.namespace, name))
+        location = find_newest_run(cluster, name, default) if uses_class_store and not cluster.is_local else None
+        if location is None:
+            return default
+    else:
+        location = RunLocation.from_job(earlier)
     if location is None:
         raise ClientError(f"job {name} has no store, so there is no checkpoint to resume from; remove --resume")
     if (location.path, location.address) != (target.path, target.address):

@@ -5,6 +5,7 @@ the trainer container's command, and reads its `AgentConfig` from one environmen
 """
 
 import itertools
+import json
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.checkpoint import AutomaticSaveMode, Checkpoint
 from ciuic_api.spec.fingerprint import build_fingerprint, build_former_fingerprint
 from ciuic_api.spec.job import HookMode, JobSpec
+from ciuic_api.spec.job_class import JobClass
 from ciuic_api.spec.masking import build_archived_spec
 from ciuic_api.spec.pod.merge import merge_template
 from ciuic_api.spec.pod.security import build_restricted_context
@@ -26,6 +28,7 @@ from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.spec.resume_args import build_resume_args
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.wire.agent_config import (
+    LINKS_DIRECTORY,
     STORE_KEYS,
     AgentConfig,
     ArchivedJob,
@@ -198,7 +201,12 @@ def _add_store_settings(config: AgentConfig, job: Job, checkpoint: Checkpoint) -
         store=build_store_config(job),
         fingerprint=dict(build_fingerprint(spec, chosen_image)),
         former_fingerprint=dict(build_former_fingerprint(spec)),
-        archived_job=ArchivedJob(created=job.created_at.timestamp(), owner=job.owner, spec=build_archived_spec(spec)),
+        archived_job=ArchivedJob(
+            link=build_link_key(job),
+            created=job.created_at.timestamp(),
+            owner=job.owner,
+            spec=build_archived_spec(spec),
+        ),
     )
 
 
@@ -218,6 +226,24 @@ def build_store_config(job: Job) -> StoreConfig | None:
         directory=find_store_directory(checkpoint.path),
         concurrency=checkpoint.transfer_concurrency,
     )
+
+
+def build_link_key(job: Job) -> str | None:
+    """Return the key of the link by which the run is found after the job was deleted.
+
+    Returns None if the run is where its class would put it, or is not in the class's bucket.
+    """
+    job_class = JobClass(settings=json.loads(job.status.class_settings or "{}"))
+    store = build_store_config(job)
+    if store is None or job_class.default_store_path is None:
+        return None
+    bucket, _, path = job_class.default_store_path.split("://", 1)[-1].partition("/")
+    endpoint = job_class.store.get("s3", {}).get("endpoint", "")
+    is_same_bucket = (store.bucket, (store.endpoint or "").rstrip("/")) == (bucket, endpoint.rstrip("/"))
+    directory = f"{path.strip('/')}/{job.namespace}".lstrip("/")
+    if not is_same_bucket or store.prefix == f"{directory}/{job.name}":
+        return None
+    return f"{directory}/{LINKS_DIRECTORY}/{job.name}/{job.uid}"
 
 
 def _compute_program_checksum(spec: JobSpec) -> int:

@@ -124,7 +124,7 @@ export function renderJob(data) {
   );
   return [
     h("div.heading", h("h1", job.name), statePill(job), h("span.muted.grow", facts.filter(Boolean).join(" · ")), h("nav.choices", { "aria-label": t("views") }, tabs)),
-    renderRunFacts(data.run),
+    renderRunFacts(data.run, job.results_uri),
     h("div.page", recordsNotice(data.records_error)),
     renderProblems(data),
     view === "overview" && renderStats(data),

@@ -86,6 +86,7 @@ export const TEXTS = {
   "compare.select": ["Select {name} for comparison", "选择 {name} 进行对比"],
   "compare.metric": ["Metric", "指标"],
   "compare.last": ["Last value", "最新值"],
+  results: ["Results", "结果"],
   "archive.title": ["Deleted jobs", "已删除的任务"],
   "archive.show": ["Show deleted jobs", "显示已删除的任务"],
   "archive.hide": ["Hide", "隐藏"],

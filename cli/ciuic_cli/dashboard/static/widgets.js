@@ -67,7 +67,7 @@ export function formatDevices({ accelerator, ranks }) {
 }
 
 /** What a job or an archived run executes, who submitted it and when. */
-export function renderRunFacts(run) {
+export function renderRunFacts(run, resultsUri) {
   const fact = (label, value) => h("div", h("dt", label), h("dd", value ?? MISSING));
   return h("dl.facts",
     fact(t("command"), run.command.length ? h("code.wrap", { tabindex: 0 }, run.command.join(" ")) : t("builtInTrainer")),
@@ -75,6 +75,7 @@ export function renderRunFacts(run) {
     fact(t("devices"), formatDevices(run)),
     fact(h("abbr", { title: t("owner.help") }, t("owner")), run.owner),
     fact(t("created"), h("span", { title: dateTime(run.created) }, ago(run.created))),
+    resultsUri && fact(t("results"), h("code.wrap", { tabindex: 0 }, resultsUri)),
   );
 }
 

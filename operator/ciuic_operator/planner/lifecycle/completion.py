@@ -5,11 +5,13 @@ from dataclasses import replace
 
 from ciuic.protocol.units import format_bytes
 from ciuic_api.launchers import LaunchMode
+from ciuic_api.names import default_run
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import State, Success
 from ciuic_api.status.waits import StopCause, WaitKind
+from ciuic_api.training.spec import EXPORT_DIRECTORY
 from ciuic_operator.model.plan import (
     Action,
     DeleteJob,
@@ -204,14 +206,33 @@ def _awaits_publication(world: World, waited_seconds: float) -> bool:
     return waited_seconds < limit_seconds and publication.idle_seconds < RECORD_TIMEOUT_SECONDS
 
 
-def _describe_results(world: World) -> str:
+def _locate_results(world: World) -> str | None:
+    """Return the directory of the export or of the published results, if the job has one.
+
+    Pipelines read it with their own keys, so it follows from the spec. A pod only says whether it has published files.
+    """
+    job = world.job
+    export = job.spec.training.get_export() if job.spec.training is not None else None
+    if export is not None and export.path is not None:
+        return f"{export.path.rstrip('/')}/"
+    checkpoint = job.spec.checkpoint
+    if checkpoint is None or checkpoint.path is None:
+        return None
+    run_uri = f"{checkpoint.path.rstrip('/')}/{checkpoint.run or default_run(job.namespace, job.name)}"
+    if export is not None:
+        return f"{run_uri}/{EXPORT_DIRECTORY}/"
     publication = last_upload.get_publication(world)
-    if publication is None:
-        return ""
+    return f"{run_uri}/results/" if publication is not None and publication.uri else None
+
+
+def _describe_results(world: World, uri: str | None) -> str:
     text = ""
-    if publication.uri:
-        text = f" The results are in {publication.uri} as plain files."
-    if publication.omitted_save_bytes:
+    if uri is not None and world.job.spec.training is not None:
+        text = f" The exported model is in {uri}."
+    elif uri is not None:
+        text = f" The results are in {uri} as plain files."
+    publication = last_upload.get_publication(world)
+    if publication is not None and publication.omitted_save_bytes:
         text += (
             f" A save ({format_bytes(publication.omitted_save_bytes)}) is too large to be copied with the"
             f" results; `kubectl deepseek checkpoints export {world.job.name} DESTINATION` copies it."
@@ -328,7 +349,8 @@ def _mark_complete(world: World, message: str) -> Plan:
     if (saved := find_saved_checkpoint(world.job, status)) is not None:
         position = f"number {saved.step}" if status.counts_saves else f"at step {saved.step}"
         message += f" The last checkpoint is {position}."
-    message += _describe_results(world)
+    status = update_status(status, results_uri=_locate_results(world))
+    message += _describe_results(world, status.results_uri)
     status = set_warning(world, status, Reason.RESULTS_NOT_PUBLISHED, _check_publication(world))
     return make_plan(world, status, State.COMPLETE, Reason.COMPLETED, message, urgent=True)
 

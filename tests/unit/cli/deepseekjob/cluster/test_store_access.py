@@ -120,7 +120,8 @@ def test_store_behind_a_pod_behaves_like_the_store(api: FakeApi, streams: list[L
 def test_user_who_cannot_read_the_secret_gets_a_pod_that_is_deleted_after_an_error(api: FakeApi) -> None:
     api.responses["GET /api/v1/namespaces/x/secrets/keys"] = (403, {})
     cluster = Cluster(api, "x")
-    with pytest.raises(ClientError, match="missing"), open_run_store(cluster, locate_run(cluster, "gone")) as store:
+    location = locate_run(cluster, "gone", {"run": "x/gone"})
+    with pytest.raises(ClientError, match="missing"), open_run_store(cluster, location) as store:
         store.get("missing")
     (spec,) = (parts["body"]["spec"] for method, _, parts in api.requests if method == "POST")
     (container,) = spec["containers"]

@@ -21,9 +21,8 @@ __all__ = ["project"]
 @pytest.fixture
 def earlier(project: Project) -> Any:
     """Return the running job `tiny`, which has one checkpoint."""
-    project.monkeypatch.setattr(
-        "deepseekjob.project.continuation.open_run_store", lambda *_: nullcontext(project.store)
-    )
+    for module in ("project.continuation", "cluster.store"):
+        project.monkeypatch.setattr(f"deepseekjob.{module}.open_run_store", lambda *_: nullcontext(project.store))
     run = CheckpointRepository(project.store, "runs/x/tiny", compatibility_key="", job_uid="old")
     checkpoint = CheckpointId(40, 1)
     run.writer.put_shard(

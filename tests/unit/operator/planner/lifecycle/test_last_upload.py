@@ -13,7 +13,7 @@ from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.planner.lifecycle.completion import PUBLICATION_LIMIT_SECONDS, RECORD_TIMEOUT_SECONDS
 from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS
-from tests.support.builders import KINDS, NOW, exited_report, job, pod, status, world
+from tests.support.builders import KINDS, NOW, PATH, committed, exited_report, job, pod, status, world
 
 UPLOADING = exited_report(0, 0, must_record_completion=True)
 UPLOADED = exited_report(0, 0, must_record_completion=True, uploads_done=True)
@@ -53,9 +53,27 @@ def publish(publication: Publication, seconds: float = 0, **fields: Any) -> Plan
 
 def test_job_waits_while_its_results_are_copied_and_says_where_they_are() -> None:
     assert publish(Publication(), PUBLICATION_LIMIT_SECONDS - 1).status.state is State.RUNNING
-    result = publish(Publication(is_done=True, uri="s3://bucket/run/results/", omitted_save_bytes=2**40))
+    result = publish(Publication(is_done=True, uri="s3://forged/results/", omitted_save_bytes=2**40))
     assert result.status.state is State.COMPLETE and not result.status.warnings
-    assert "s3://bucket/run/results/" in result.message and "checkpoints export" in result.message
+    assert result.status.results_uri == f"{PATH}/team/tiny/results/"
+    assert result.status.results_uri in result.message and "checkpoints export" in result.message
+    assert publish(Publication(is_done=True)).status.results_uri is None
+
+
+@pytest.mark.parametrize(
+    ("export", "uri"),
+    [
+        ({}, f"{PATH}/team/tiny/export/"),
+        ({"path": "s3://models/tiny"}, "s3://models/tiny/"),
+        ({"format": "Disabled"}, None),
+    ],
+)
+def test_built_in_trainer_says_where_its_model_is(export: dict[str, str], uri: str | None) -> None:
+    reports = {slot: exited_report(slot, 0, step=100, uploads_done=True) for slot in (0, 1)}
+    trainer = job(status(last_committed=committed(100)), training={"steps": 100, "export": export})
+    result = planner.plan(world(trainer, (pod(0), pod(1)), reports))
+    assert (result.status.state, result.status.results_uri) == (State.COMPLETE, uri)
+    assert (f"The exported model is in {uri}." in result.message) == (uri is not None)
 
 
 @pytest.mark.parametrize(
