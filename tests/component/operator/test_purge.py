@@ -19,6 +19,7 @@ from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_archive import RunSummary
 from tests.support.cli_apps import app
+from tests.support.kube_objects import job_class
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.runs import FIRST, save
 from tools.processes.kubelet import Pods
@@ -109,6 +110,34 @@ async def test_expired_job_leaves_its_run_until_it_is_purged(
     assert "1 checkpoint" in preview and "add --yes" in preview and bucket.list_objects() == stored
     assert "Purged" in bucket.delete("tiny", "--yes")
     assert bucket.list_objects() == [], "agents have written a key that `ownership` does not know"
+
+
+async def test_deleted_job_is_found_in_another_path_of_the_bucket_of_its_class(
+    operator: OperatorProcess, bucket: Runs, job: LiveJob, tmp_path: Path
+) -> None:
+    job.api.kubectl("apply", "-f", "-", stdin=job_class(job.namespace, checkpoint=bucket.checkpoint))
+    path = f"s3://{bucket.s3.bucket}/other"
+    pods = Pods(job, tmp_path, bucket.s3.environment(), None)
+    await operator.start()
+    kubelet = asyncio.create_task(pods.run())
+    try:
+        checkpoint = {"path": path, "directory": str(tmp_path / "output"), "completionMarker": "DONE"}
+        job.apply(nodes=1, command=[sys.executable, "-c", SCRIPT], checkpoint=checkpoint)
+        await job.wait_for_status("it completes", state="Complete")
+        await eventually("it exits", lambda: [pod["status"]["phase"] for pod in job.pods().values()] == ["Succeeded"])
+    finally:
+        kubelet.cancel()
+        pods.stop()
+    assert job.body()["status"]["resultsUri"] == f"{path}/{job.namespace}/tiny/results/"
+    job.kubectl("patch", "dsj", "tiny", "--type=merge", "-p", '{"spec": {"runPolicy": {"ttlSecondsAfterFinished": 0}}}')
+    await eventually("it expires", lambda: not job.kubectl("get", "dsj", "-o", "name"), pause=0.2)
+    options = ("-n", job.namespace, f"--kubeconfig={job.api.kubeconfig}")
+    result = CliRunner().invoke(app, ["download", "tiny", str(tmp_path / "after"), *options])
+    assert "was deleted" in result.output, result.exception
+    assert (tmp_path / "after/result.txt").read_text() == "5"
+    result = CliRunner().invoke(app, ["delete", "tiny", "--purge", "--yes", *options])
+    assert "Purged" in result.output, result.exception
+    assert bucket.s3.objects("other") == bucket.list_objects() == []
 
 
 def test_job_is_deleted_with_only_its_own_objects(runs: Runs, job: LiveJob, monkeypatch: pytest.MonkeyPatch) -> None:
