@@ -69,7 +69,7 @@ def train_with_peft(training: Training) -> tuple[list[float], int]:
     return losses, sum(parameter.numel() for parameter in trained)
 
 
-def compare_exports(source: Path, adapter: Path, merged: Path, is_quantized: bool = False) -> tuple[float, float]:
+def compare_exports(source: Path, adapter: Path, merged: Path) -> tuple[float, float]:
     """Return how far the logits of a source with its adapter are from those of the merged model, and of the source."""
     import warnings
 
@@ -78,7 +78,7 @@ def compare_exports(source: Path, adapter: Path, merged: Path, is_quantized: boo
     from transformers import AutoModelForCausalLM
 
     tokens = torch.arange(16).view(1, -1)
-    base = load_base_model(str(source), is_quantized=is_quantized)
+    base = load_base_model(str(source), is_quantized=False)
     complete = AutoModelForCausalLM.from_pretrained(merged)
     original = base(tokens).logits
     with warnings.catch_warnings():

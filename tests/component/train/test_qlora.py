@@ -50,11 +50,11 @@ def test_two_ranks_match_bitsandbytes_resume_exactly_and_export(
 
     # The merge compares the source with the digest of the frozen weights, which must include the quantized ones.
     call(context, export_checkpoint, [str(tmp_path / "run"), str(tmp_path / "merged")])
-    error, change = call(context, compare_exports, model, tmp_path / "adapter", tmp_path / "merged", True)
+    error, change = call(context, compare_exports, model, tmp_path / "adapter", tmp_path / "merged")
     assert error < 1e-5 < 0.05 < change
 
 
-def test_merge_rounds_the_layers_without_an_adapter_too(
+def test_merge_after_qlora_uses_the_original_weights(
     context: ForkServerContext, model: Path, data: Path, tmp_path: Path
 ) -> None:
     lora = LORA | {"quantize": True, "targetModules": ["o_proj"]}
@@ -65,8 +65,11 @@ def test_merge_rounds_the_layers_without_an_adapter_too(
         run(running)
         commit_snapshot(running, CheckpointId(STEPS, 1), tmp_path / "run")
     call(context, export_checkpoint, [str(tmp_path / "run"), str(tmp_path / "adapter"), "--adapter"])
-    error, change = call(context, compare_exports, model, tmp_path / "adapter", tmp_path / "merged", True)
+    error, change = call(context, compare_exports, model, tmp_path / "adapter", tmp_path / "merged")
     assert error < 1e-5 < 0.01 < change
+    original, merged = (load_file(directory / "model.safetensors") for directory in (model, tmp_path / "merged"))
+    changed = {name for name, values in original.items() if (values != merged[name]).any()}
+    assert changed == {name for name in original if name.endswith("o_proj.weight")}
 
 
 def save_peft_adapter(model: Path, directory: Path, options: dict[str, Any]) -> None:

@@ -43,7 +43,7 @@ from ciuic_trainer.export.adapters import merge_adapters, write_adapters
 from ciuic_trainer.export.description import Description, describe_model
 from ciuic_trainer.export.source_tensors import STORED_DTYPES, Weight
 from ciuic_trainer.export.writer import write_model
-from ciuic_trainer.model.trainable import compute_source_digest, get_digest_dtype
+from ciuic_trainer.model.trainable import compute_source_digest
 from ciuic_trainer.model.weight_files import WeightFiles
 from ciuic_trainer.pretrained.source import ModelReader
 from ciuic_trainer.storage import LocalFolder
@@ -153,8 +153,7 @@ def _write_export(options: argparse.Namespace, run: CheckpointRepository, manife
             source = pretrained.open_weights()
             _verify_source(source, description, shapes.keys(), metadata.frozen_digest)
             if lora:
-                training_dtype = get_digest_dtype(metadata.frozen_digest or "float32")
-                weights = merge_adapters(weights, lora, description, training_dtype)
+                weights = merge_adapters(weights, lora, description.dtype)
         if lora and options.adapter:
             written = write_adapters(LocalFolder(staging), description, weights, lora, options.dtype, provenance)
         else:
@@ -166,8 +165,6 @@ def _write_export(options: argparse.Namespace, run: CheckpointRepository, manife
         content = "fp8"
     else:
         content = str(description.dtype).removeprefix("torch.")
-    if lora and lora.quantize and not options.adapter:
-        content += ", merged into the values of the 4-bit weights"
     counted = "trained parameters" if lora else "parameters"
     return f"{parameters:,} {counted}, {written:,} bytes of {content}"
 

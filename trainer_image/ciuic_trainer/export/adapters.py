@@ -7,9 +7,6 @@ import torch
 from safetensors.torch import save_file
 
 from ciuic_api.training.spec import EXPORT_PROVENANCE, ExportDtype, Lora
-from ciuic_trainer.errors import ConfigurationError
-from ciuic_trainer.model.parts import find_decoder_linear_layers
-from ciuic_trainer.model.quantized import round_to_nf4
 from ciuic_trainer.model.trainable import build_peft_config, find_adapted_layer, name_adapter_parameters
 from ciuic_trainer.model.weight_files import ADAPTER_CONFIG, ADAPTER_FILE
 from ciuic_trainer.pretrained.adapter import name_stored_tensor
@@ -30,13 +27,11 @@ def _pair_adapters(weights: Sequence[Weight]) -> dict[str, tuple[Weight, Weight]
     return pairs
 
 
-def merge_adapters(
-    weights: Sequence[Weight], lora: Lora, description: Description, training_dtype: torch.dtype
-) -> list[Weight]:
+def merge_adapters(weights: Sequence[Weight], lora: Lora, dtype: torch.dtype) -> list[Weight]:
     """Replace the fp32 adapters among `weights` with the weights of their layers, plus alpha / rank * B A.
 
-    The adapters of QLoRA have learned to correct the 4-bit weights, so every layer that was quantized gets those
-    values, whether or not it has an adapter. They were quantized from `training_dtype`. Raises ConfigurationError.
+    After QLoRA these are the original weights too, as in peft. The 4-bit values lie on the grid of the quantization, so
+    whoever loaded their sum in 4 bits would round the small update away.
     """
 
     def multiply(down: Weight, up: Weight) -> torch.Tensor:
@@ -44,26 +39,12 @@ def merge_adapters(
         second = up.load().view(up.shape)
         return (second @ first).mul_(lora.get_alpha() / lora.get_rank())
 
-    def merge(original: torch.Tensor, update: torch.Tensor) -> torch.Tensor:
-        base = round_to_nf4(original.to(training_dtype)).float() if lora.quantize else original
-        return base + update
-
-    dtype = description.dtype
-    merged = {}
-    if lora.quantize:
-        if description.model is None:
-            raise ConfigurationError(
-                "the model has its own code, so its quantized layers are not known; export only the adapter"
-            )
-        for name, layer in find_decoder_linear_layers(description.model).items():
-            shape = (layer.out_features, layer.in_features)
-            merged[name] = Weight(f"{name}.weight", shape, dtype, partial(torch.zeros, ()), merge=merge)
+    merged = []
     for name, (down, up) in _pair_adapters(weights).items():
         shape = (up.shape[0], down.shape[1])
-        merged[name] = Weight(
-            f"{name}.weight", shape, dtype, partial(multiply, down, up), partial(_skip, (down, up)), merge
-        )
-    return [*merged.values(), *(weight for weight in weights if find_adapted_layer(weight.name) is None)]
+        load = partial(multiply, down, up)
+        merged.append(Weight(f"{name}.weight", shape, dtype, load, partial(_skip, (down, up)), is_update=True))
+    return [*merged, *(weight for weight in weights if find_adapted_layer(weight.name) is None)]
 
 
 def _skip(weights: Sequence[Weight]) -> None:

@@ -91,8 +91,7 @@ class CompletionExport:
         if pretrained is not None and not is_adapter and (lora or description.needs_source(shapes)):
             source = pretrained.open_weights()
             if lora:
-                frozen = next(weight for weight in engine.module.parameters() if not weight.requires_grad)
-                weights = merge_adapters(weights, lora, description, frozen.dtype)
+                weights = merge_adapters(weights, lora, description.dtype)
         team = Team(env.rank, env.world_size, can_write=env.local_rank == 0)
         with self._claim_destination(export.location) as folder:
             if lora and is_adapter:

@@ -43,8 +43,8 @@ class Weight(NamedTuple):
     """Returns the values on the CPU, with the given dtype and any shape."""
     skip: Callable[[], object] | None = None
     """Runs the same collectives as `load`, on a rank that does not need the values. The default is `load` itself."""
-    merge: Callable[[torch.Tensor, torch.Tensor], torch.Tensor] | None = None
-    """If set, it computes the weight from the matrix of the source and the result of `load`, which are both fp32."""
+    is_update: bool = False
+    """Whether `load` returns an fp32 update, which is added to the matrix of the source."""
 
 
 class Entry(NamedTuple):
@@ -154,9 +154,9 @@ def _describe_trained(
     def build(inputs: Tensors) -> Tensors:
         tensors = {}
         whole = weight.load()
-        if weight.merge is not None:
+        if weight.is_update:
             original = torch.cat([_decode(part.name, inputs, stored, description).float().flatten() for part in parts])
-            whole = weight.merge(original.view(weight.shape), whole).to(weight.dtype)
+            whole = (original.view(weight.shape) + whole).to(weight.dtype)
         pieces = torch.split(whole.flatten(), [part.elements for part in parts])
         for part, values in zip(parts, pieces, strict=True):
             tensors[part.name] = values.reshape(part.shape)
@@ -172,7 +172,7 @@ def _describe_trained(
                 tensors[part.name], tensors[scale] = quantize(matrix, description.get_block(), powers_of_two, dtype)
         return tensors
 
-    originals = _select_with_scales([part.name for part in parts], stored) if weight.merge else {}
+    originals = _select_with_scales([part.name for part in parts], stored) if weight.is_update else {}
     return _Recipe(size_bytes, originals, build, weight.skip or weight.load)
 
 

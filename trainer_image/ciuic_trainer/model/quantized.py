@@ -96,14 +96,6 @@ def load_quantized_weights(model: Any, files: WeightFiles, block: BlockSize | No
         layer.forward = partial(_run_quantized_layer, layer, weight)
 
 
-def round_to_nf4(matrix: torch.Tensor) -> torch.Tensor:
-    """Return the values with which a quantized layer computes, in the shape and dtype of `matrix`."""
-    from bitsandbytes.functional import dequantize_4bit
-
-    values: torch.Tensor = dequantize_4bit(*_quantize(matrix))
-    return values.view(matrix.shape)
-
-
 def _run_quantized_layer(layer: Any, weight: QuantizedWeight, inputs: torch.Tensor) -> Any:
     return _multiply(inputs, weight.packed, weight.state, layer.bias)
 

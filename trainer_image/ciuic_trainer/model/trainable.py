@@ -239,16 +239,10 @@ def compute_source_digest(model: Any, files: WeightFiles, block: BlockSize | Non
             continue
         elements = math.prod(shapes[name])
         for start in range(0, elements, _DIGEST_ELEMENTS):
-            values = torch.empty(min(_DIGEST_ELEMENTS, elements - start), dtype=get_digest_dtype(like))
+            values = torch.empty(min(_DIGEST_ELEMENTS, elements - start), dtype=getattr(torch, dtype_name))
             read_tensors(files, list(index.plan_reads(parts, start, values)))
             digest += compute_weight_digest(name, values, start)
     return f"{dtype_name}:{digest % 2**64:016x}"
-
-
-def get_digest_dtype(digest: str) -> torch.dtype:
-    """Return the dtype that the frozen weights had when their digest was computed."""
-    dtype: torch.dtype = getattr(torch, digest.partition(":")[0])
-    return dtype
 
 
 def verify_frozen_digest(saved: str | None, current: str | None, source: str | None) -> bool:
