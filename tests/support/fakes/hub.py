@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from urllib.parse import unquote, urlsplit
+from urllib.parse import parse_qs, unquote, urlsplit
 
 
 @dataclass
@@ -19,6 +19,9 @@ class Mirror:
     commits: dict[str, Path] = field(default_factory=dict)
     """The directory of each commit. The branch `main` points to the last one."""
     requests: list[str] = field(default_factory=list)
+    page_size: int = 1000
+    origin_url: str = ""
+    """The server that the link to a listing's next page names, as with hf-mirror.com (hf-mirror-site issue 65)."""
 
     def publish(self, directory: Path) -> str:
         """Move `main` to a new commit with the files of `directory`, and return the commit."""
@@ -53,8 +56,11 @@ def serve_mirror(model_id: str, host: str = "127.0.0.1") -> Iterator[Mirror]:
                 {"type": "file", "path": name, "size": file.stat().st_size, "oid": _hash(commit, name)}
                 for name, file in files.items()
             ]
-            body = json.dumps(tree if action == "tree" else {"id": model_id, "sha": commit}).encode()
-            self._start(200, len(body), {})
+            start = int(parse_qs(urlsplit(self.path).query).get("cursor", ["0"])[0])
+            end = start + mirror.page_size
+            link = f'<{mirror.origin_url or mirror.url}{urlsplit(self.path).path}?cursor={end}>; rel="next"'
+            body = json.dumps(tree[start:end] if action == "tree" else {"id": model_id, "sha": commit}).encode()
+            self._start(200, len(body), {"Link": link} if action == "tree" and end < len(tree) else {})
             self.wfile.write(body)
 
         do_HEAD = do_GET

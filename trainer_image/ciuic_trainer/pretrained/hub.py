@@ -12,8 +12,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
-from huggingface_hub import HfApi, constants, snapshot_download
+from huggingface_hub import HfApi, constants, get_session, snapshot_download
 from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError, RevisionNotFoundError
 from tqdm import tqdm
 
@@ -73,7 +74,7 @@ def list_file_sizes(model_id: str, commit: str) -> dict[str, int]:
         return {
             name: file.size_bytes for name, file in modelscope.list_files(model_id, "model", commit, FIELD)[1].items()
         }
-    with _explain_errors(model_id, "model", commit, FIELD) as endpoint:
+    with _use_endpoint(model_id, "model", commit, FIELD) as endpoint:
         entries = HfApi(endpoint).list_repo_tree(model_id, revision=commit, recursive=True)
         return {entry.path: getattr(entry, "size", 0) for entry in entries}
 
@@ -83,7 +84,7 @@ def list_dataset_files(dataset_id: str, revision: str | None) -> tuple[str, list
     if dataset_id.startswith(MODELSCOPE_SCHEME):
         commit, files = modelscope.list_files(dataset_id, "dataset", revision, DATASET_FIELD)
         return commit, list(files)
-    with _explain_errors(dataset_id, "dataset", revision, DATASET_FIELD) as endpoint:
+    with _use_endpoint(dataset_id, "dataset", revision, DATASET_FIELD) as endpoint:
         api = HfApi(endpoint)
         commit = str(api.dataset_info(dataset_id, revision=revision).sha)
         return commit, api.list_repo_files(dataset_id, repo_type="dataset", revision=commit)
@@ -127,7 +128,7 @@ def _download(
             with lock:
                 on_progress()
 
-    with _explain_errors(model_id, kind, revision, field) as endpoint:
+    with _use_endpoint(model_id, kind, revision, field) as endpoint:
         return Path(
             snapshot_download(
                 model_id,
@@ -142,10 +143,20 @@ def _download(
         )
 
 
+def _keep_next_page_on_server(response: Any) -> None:
+    """Make the client ask the same server for a listing's next page. A mirror may pass on the hub's own address."""
+    if link := response.links.get("next"):
+        url = response.url.copy_with(query=urlsplit(link["url"]).query.encode())
+        response.headers["Link"] = f'<{url}>; rel="next"'
+
+
 @contextmanager
-def _explain_errors(model_id: str, kind: str, revision: str | None, field: str) -> Iterator[str]:
+def _use_endpoint(model_id: str, kind: str, revision: str | None, field: str) -> Iterator[str]:
     """Yield the endpoint, and convert the client's errors to ConfigurationError."""
     endpoint = (os.environ.get("HF_ENDPOINT") or constants.ENDPOINT).rstrip("/")
+    hooks = get_session().event_hooks["response"]
+    if _keep_next_page_on_server not in hooks:
+        hooks.append(_keep_next_page_on_server)
     try:
         yield endpoint
     except GatedRepoError as error:

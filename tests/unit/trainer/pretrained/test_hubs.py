@@ -50,6 +50,17 @@ def read_dataset(path: str, **selection: str) -> list[str]:
     return [file.local_path.read_text() for file in files if file.local_path]
 
 
+def test_every_page_of_a_listing_comes_from_the_mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = [f"train-{number}.jsonl" for number in range(5)]
+    with serve_mirror("org/x") as mirror, serve_mirror("org/other") as origin:
+        mirror.page_size, mirror.origin_url = 2, origin.url
+        mirror.publish(write_files(tmp_path / "files", {name: name for name in names}))
+        monkeypatch.setenv("HF_ENDPOINT", mirror.url)
+        monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "cache"))
+        assert read_dataset("org/x") == names
+    assert not origin.requests
+
+
 def test_only_the_selected_files_are_downloaded(repository: tuple[str, Mirror], tmp_path: Path) -> None:
     path, mirror = repository
     first = mirror.publish(write_files(tmp_path / "first", {"README.md": CARD} | {name: name for name in FILES}))
