@@ -77,7 +77,8 @@ def build_deepspeed_config(training: Training, dtype: torch.dtype, device: Devic
         "bf16": {"enabled": dtype == torch.bfloat16},
         "fp16": settings.fp16.model_dump() | {"enabled": dtype == torch.float16},
         "communication_data_type": settings.communication_data_type,
-        "data_types": {"grad_accum_dtype": "fp32"},
+        # From 0.20 on, DeepSpeed would keep the routers in fp32, but a checkpoint has one dtype for all parameters.
+        "data_types": {"grad_accum_dtype": "fp32", "keep_in_fp32_modules": []},
         "timers": {"throughput": {"enabled": False}},  # The timer synchronizes before every forward pass.
         "zero_optimization": {
             "stage": 3,

@@ -127,6 +127,15 @@ def test_selftest_passes(versions: str, request: pytest.FixtureRequest, tmp_path
 
 
 @pytest.mark.parametrize("versions", ["newest", "lowest"])
+def test_moe_trains_in_bf16(versions: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """That is the default of a GPU. The default of a CPU, fp32, hides what the libraries do with mixed dtypes."""
+    spec = {"accelerator": "cpu", "ranksPerNode": 1, "training": {"steps": 2, "precision": "bf16"}}
+    (tmp_path / "job.json").write_text(json.dumps(JOB | {"spec": spec}))
+    output = run_shell("deepseekjob run -f job.json --max-restarts 0 2>&1", tmp_path, request.getfixturevalue(versions))
+    assert "bf16" in output and "completed" in output
+
+
+@pytest.mark.parametrize("versions", ["newest", "lowest"])
 def test_trainer_script_resumes_after_a_kill(versions: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     losses = tmp_path / "losses"
     losses.touch()
