@@ -125,7 +125,7 @@ async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = N
         "apiVersion": "ciuic.io/v1alpha1",
         "kind": "DeepSeekJob",
         "metadata": {"name": job.name, "labels": job.labels},
-        "spec": run.build_spec(location),
+        "spec": run.build_spec(location) | {"podTemplate": {"spec": _mount_colleague(run)}},
     }
     api.write("POST", get_jobs_path(job.namespace), body)
     try:
@@ -160,6 +160,13 @@ async def run_deepseek_job(api: ApiServer, run: Run, s3_endpoint: str | None = N
         committed_step=_get_committed_step(status),
         warnings=collect_warnings(events, status),
     )
+
+
+def _mount_colleague(run: Run) -> dict[str, Any]:
+    """Declare the colleague's directory as a volume. What changes on the pod's own disk is the job's result."""
+    mount = {"name": "colleague", "mountPath": str(run.volume / "colleague")}
+    volume = {"name": "colleague", "persistentVolumeClaim": {"claimName": "colleague"}}
+    return {"containers": [{"name": "trainer", "volumeMounts": [mount]}], "volumes": [volume]}
 
 
 def _find_faulty_pod(run: Run, job: LiveJob) -> str:
