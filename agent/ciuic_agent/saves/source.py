@@ -337,7 +337,8 @@ class ScriptSource(CheckpointSource):
             )
             remedy = "Save less often or under new names, or give the volume room for a copy of the checkpoint."
             findings.append(Finding(cause, remedy))
-        if unstored is not None and attempt.is_final:
+        newest = attempt.watcher.newest  # A newer checkpoint may still be on its way to the store.
+        if unstored is not None and attempt.is_final and (newest is None or newest.checkpoint <= unstored.checkpoint):
             cause = (
                 f"The last checkpoint, {unstored.name or unstored.checkpoint} in {unstored.root}, is not in the store."
             )

@@ -1271,3 +1271,18 @@ def test_older_shard_that_pod_0_has_never_had_does_not_count_as_deleted(tmp_path
         job.wait()
         job.step(step + 1, 9)
     assert [len(pod.read_files()) for pod in job.pods] == [3, 3]
+
+
+@pytest.mark.parametrize("has_newer_save", [False, True])
+def test_abandoned_upload_is_reported_only_for_the_last_save(tmp_path: Path, has_newer_save: bool) -> None:
+    job = SavingJob(tmp_path)
+    job.is_store_up = False
+    save_state(job, 10)
+    saves = job.pods[0].saves
+    saves.abandon(saves.list_pending()[0].checkpoint)
+    if has_newer_save:
+        save_state(job, 20)
+    job.end(Ending.SUCCEEDED)
+    assert saves.attempt is not None
+    saves.attempt.is_final = True
+    assert any("is not in the store" in cause for cause in list_findings(job)) != has_newer_save
