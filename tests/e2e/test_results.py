@@ -1,0 +1,48 @@
+"""Test that a Complete job has stored the results beside its checkpoint directory, and neither its data nor a token."""
+
+import string
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.conftest import Apply
+from tests.support.cluster import jobs
+from tests.support.cluster.bucket import S3
+from tests.support.cluster.commands import Command
+
+TOKEN = f"hf_{string.ascii_letters[:34]}"
+PROGRAM = """
+import json, os, torch
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+
+with open("data.bin", "wb") as file:
+    file.truncate(2 * 10**9)
+model = GPT2LMHeadModel(GPT2Config(vocab_size=16, n_embd=8, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0))
+data = [{"input_ids": torch.arange(8), "labels": torch.arange(8)}] * 80
+arguments = TrainingArguments("run/checkpoints", max_steps=20, save_steps=10, use_cpu=True, report_to=[])
+trainer = Trainer(model, arguments, train_dataset=data)
+trainer.train()
+trainer.save_model("run/final")
+json.dump(trainer.evaluate(data), open("run/test.json", "w"))
+json.dump(dict(os.environ), open("run/environment.json", "w"))
+torch.save({"token": os.environ["HF_TOKEN"]}, "run/settings.pt")
+"""
+
+
+@pytest.mark.suite("pods")
+def test_results_are_stored_without_the_download_and_the_token(
+    apply: Apply, deepseek: Command, s3: S3, namespace: str, run_name: str, tmp_path: Path
+) -> None:
+    env = [{"name": "HF_TOKEN", "value": TOKEN}]
+    job = apply(jobs.script("results", PROGRAM, nodes=1, checkpoint=jobs.checkpoint(run_name), env=env))
+    status = job.wait_state("Complete")
+    assert [warning["reason"] for warning in status["warnings"]] == ["OutputsNotSaved"]
+    assert "/tmp/run/environment.json" in str(status["warnings"]) and "/tmp/run/settings.pt" in str(status["warnings"])
+
+    deepseek("download", "-n", namespace, "results", str(tmp_path / "got"))
+    keys = s3.keys(run_name)
+    for name in ("run/final/model.safetensors", "run/test.json"):
+        assert (tmp_path / "got" / name).is_file() and any(key.endswith(f"/results/{name}") for key in keys)
+    contents = [s3.read(key) for key in keys]
+    assert sum(map(len, contents)) < 10**7
+    assert not any(TOKEN.encode() in content for content in contents)
