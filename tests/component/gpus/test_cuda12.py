@@ -31,7 +31,7 @@ def test_packed_records_have_the_same_losses_as_with_cuda_13(tmp_path: Path) -> 
     }
     old = train(tmp_path, 1, fields, cuda12_environment=ensure_environment("trainer-cuda12", with_project=True))
     new = train(tmp_path, 2, fields)
-    assert "dense document mask" in old.outputs[0] and "dense document mask" not in new.outputs[0]
+    assert "dense document mask" not in old.outputs[0] + new.outputs[0]
     losses = [float(loss) for loss in old.read_losses()]
     assert len(losses) == STEPS and losses[-1] < losses[0]
     assert losses == pytest.approx([float(loss) for loss in new.read_losses()], rel=2**-8)  # The precision of bf16.

@@ -59,7 +59,10 @@ def compare_gradients(config: dict[str, Any] | None, kernel: str) -> float | str
     engine: Any = PlainEngine(module=model, model_config=model.config, device="cpu", eval=model.eval, train=model.train)
     expected = compute_results()
     try:
-        enable_chunked_loss(engine, 5 * VOCABULARY) if kernel == "loss" else enable_varlen_attention(engine)
+        if kernel == "loss":
+            enable_chunked_loss(engine, 5 * VOCABULARY)
+        else:
+            assert enable_varlen_attention(engine, use_kernel=kernel == "attention") is None
     except UnavailableError as error:
         assert all(map(torch.equal, compute_results(), expected)), "a fallback must leave the model unchanged"
         return str(error)
@@ -78,6 +81,10 @@ def compare_gradients(config: dict[str, Any] | None, kernel: str) -> float | str
         ("attention", {"model_type": "llama"}),
         ("attention", {"model_type": "mistral", "sliding_window": 6}),
         ("attention", {"model_type": "gemma3_text", "sliding_window": 6, "query_pre_attn_scalar": 20}),
+        ("per-document", None),
+        ("per-document", {"model_type": "llama"}),
+        ("per-document", {"model_type": "mistral", "sliding_window": 6}),
+        ("per-document", {"model_type": "gemma3_text", "sliding_window": 6, "query_pre_attn_scalar": 20}),
     ],
     ids=lambda value: value["model_type"] if isinstance(value, dict) else value or "deepseek",
 )
@@ -121,7 +128,7 @@ def test_loss_is_not_chunked_if_the_model_treats_its_logits_differently(context:
 def test_special_attention_keeps_the_dense_mask(
     context: ForkServerContext, config: dict[str, Any], reason: str
 ) -> None:
-    assert call(context, compare_gradients, config, "attention") == reason
+    assert call(context, compare_gradients, config, "per-document") == reason
 
 
 def count_attention_shapes(samples: int) -> int:
@@ -141,6 +148,7 @@ def count_attention_shapes(samples: int) -> int:
         lengths = documents.cu_seq_lens_q.diff().tolist()
         expected = [length for row in ends for length in np.diff([0, *row[row < 4096], 4096])]
         assert lengths == expected + [0] * (len(lengths) - len(expected))
+        assert list(documents.document_lengths) == expected
         assert max(expected) <= documents.max_length_q <= 4096
         shapes.add((len(lengths), documents.max_length_q))
     return len(shapes)
@@ -187,7 +195,7 @@ def test_fused_adamw_is_checked_on_accelerators(context: ForkServerContext) -> N
 
 @pytest.mark.suite("components")
 def test_kernels_train_under_zero_and_resume_exactly(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
-    """The baseline has a faulty attention kernel, so it falls back to the reference implementations."""
+    """The baseline has a faulty attention kernel, so it attends to each document in a separate call."""
     model = {"config": SIZES | {"model_type": "llama", "tie_word_embeddings": True}}
     release_weights = {"zero_optimization": {"stage3_max_reuse_distance": 0}}
     changes = {"steps": 3, "accumulation": {"steps": 2}, "eval": {"everySteps": 3, "batches": 1}}
@@ -196,7 +204,8 @@ def test_kernels_train_under_zero_and_resume_exactly(context: ForkServerContext,
         reference = running.start(1, patch=partial(with_varlen_attention, ignore_boundaries=True))
         assert reference.wait() == (0, 0), reference.outputs()
     (warning,) = reference.records("warning")
-    assert "dense document mask" in warning["message"] and "the outputs differ from the reference" in warning["message"]
+    assert "the outputs differ from the reference" in warning["message"]
+    assert reference.records("start")[0]["kernels"] == ["fused AdamW", "per-document attention"]
 
     patch = partial(with_logits_limit, 50 * VOCABULARY, with_varlen_attention)
     with job(context, tmp_path / "fast", fields, memory_every=2, patch=patch) as running:

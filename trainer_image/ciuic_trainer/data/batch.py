@@ -40,6 +40,8 @@ class Documents(NamedTuple):
     """The int32 offset of each document, followed by the token count. The added documents are empty and come last."""
     max_length_q: int
     """An upper bound for the length of a document."""
+    document_lengths: tuple[int, ...]
+    """The exact lengths, for attention that makes one call for each document. transformers only passes them on."""
 
     @classmethod
     def from_positions(cls, position_ids: torch.Tensor) -> Self:
@@ -47,8 +49,9 @@ class Documents(NamedTuple):
         starts = (position_ids.flatten() == 0).nonzero().flatten()
         offsets = torch.full((_round_up(len(starts), MIN_DOCUMENTS) + 1,), position_ids.numel(), dtype=torch.int32)
         offsets[: len(starts)] = starts
-        longest = _round_up(int(offsets.diff().max()), MIN_DOCUMENT_TOKENS)
-        return cls(offsets, min(longest, position_ids.shape[1]))
+        lengths = tuple(offsets.diff()[: len(starts)].tolist())
+        longest = _round_up(max(lengths), MIN_DOCUMENT_TOKENS)
+        return cls(offsets, min(longest, position_ids.shape[1]), lengths)
 
 
 def _round_up(number: int, minimum: int) -> int:
@@ -113,8 +116,8 @@ class Batch(NamedTuple):
             moved = moved._replace(labeled=copy(needs_logits.nonzero().flatten()))
         if self.position_ids is None:
             return moved
-        offsets, longest = Documents.from_positions(self.position_ids)
-        return moved._replace(documents=Documents(copy(offsets), longest))
+        documents = Documents.from_positions(self.position_ids)
+        return moved._replace(documents=documents._replace(cu_seq_lens_q=copy(documents.cu_seq_lens_q)))
 
     def count_labels(self) -> int:
         """Return the number of tokens that count toward the loss. On a device, this synchronizes."""

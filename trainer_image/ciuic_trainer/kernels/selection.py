@@ -13,7 +13,7 @@ from ciuic_trainer.engine.adapter import Engine
 from ciuic_trainer.engine.device import Device
 from ciuic_trainer.kernels.checks import UnavailableError, describe_failure, require_close
 from ciuic_trainer.kernels.chunked_loss import enable_chunked_loss
-from ciuic_trainer.kernels.varlen_attention import enable_varlen_attention
+from ciuic_trainer.kernels.varlen_attention import enable_varlen_attention, has_kernel
 
 _PROBE_ELEMENTS = 4099
 _PROBE_STEPS = 3
@@ -77,15 +77,27 @@ def enable_kernels(engine: Engine, training: Training, device: Device, dtype: to
                 " lower microBatchSize or sequenceLength."
             )
 
+    if training.document_masking:
+        _enable_attention(engine, training, device, dtype, kernels)
+    return kernels
+
+
+def _enable_attention(engine: Engine, training: Training, device: Device, dtype: torch.dtype, kernels: Kernels) -> None:
+    """Add the fastest attention to `kernels`. Only a job that could use the variable-length kernel gets a warning."""
     # The kernel needs 16-bit inputs, and its backward pass is not deterministic with every backend.
-    if training.document_masking and device.has_varlen_attention and dtype.itemsize == 2 and not training.deterministic:
-        try:
-            enable_varlen_attention(engine)
-            kernels.enabled.append("variable-length attention")
-        except UnavailableError as error:
+    use_kernel = device.has_varlen_attention and has_kernel() and dtype.itemsize == 2 and not training.deterministic
+    try:
+        problem = enable_varlen_attention(engine, use_kernel=use_kernel)
+    except UnavailableError as error:
+        if use_kernel:
             size = format_bytes(memory_estimate.estimate_mask_bytes(training, dtype.itemsize))
             kernels.warnings.append(
                 f"Using a slower dense document mask of {size}, because variable-length attention is unavailable:"
                 f" {error}."
             )
-    return kernels
+        return
+    kernels.enabled.append("variable-length attention" if use_kernel and not problem else "per-document attention")
+    if problem:
+        kernels.warnings.append(
+            f"Using slower per-document attention, because the variable-length kernel failed its check: {problem}."
+        )

@@ -1,12 +1,15 @@
-"""Runs attention separately for each packed document, with PyTorch's variable-length kernel (FlashAttention or cuDNN).
+"""Runs attention separately for each packed document.
 
-A dense document mask needs memory and time that grow with the square of the sequence length, and it rules out
-FlashAttention.
+PyTorch's variable-length kernel (FlashAttention or cuDNN) does that in one call. Without it, each document gets one
+call of ordinary causal attention. A dense document mask would need memory and time that grow with the square of the
+sequence length, and it rules out FlashAttention.
 """
 
 import inspect
 import itertools
 import re
+from collections.abc import Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -43,25 +46,39 @@ class _Layout(NamedTuple):
     has_window: bool
 
 
-def enable_varlen_attention(engine: Engine) -> None:
+def enable_varlen_attention(engine: Engine, *, use_kernel: bool) -> str | None:
     """Switch the model to variable-length attention. All ranks must call this, after position IDs have been set up.
 
-    Raises UnavailableError, and leaves the model unchanged, if the kernel does not reproduce the outputs and gradients
-    of masked attention for each kind of layer in the model.
+    An implementation must reproduce the outputs and gradients of masked attention for each kind of layer in the model.
+    If the kernel does not, each document gets its own call, and the reason is returned. Raises UnavailableError, and
+    leaves the model unchanged, if that is not possible either.
     """
     config = engine.model_config
     _require_plain_attention(engine.module, config.get_text_config())
     original = config._attn_implementation
     hook = engine.module.register_forward_pre_hook(_add_document_boundaries, with_kwargs=True)
+    kernel_problem = None
     try:
-        for layout in _record_layouts(engine):
-            _check_kernel(layout, engine.device)
+        layouts = _record_layouts(engine)
+        try:
+            _register_checked(layouts, engine.device, use_kernel=use_kernel)
+        except UnavailableError as error:
+            if not use_kernel:
+                raise
+            kernel_problem = str(error)
+            _register_checked(layouts, engine.device, use_kernel=False)
     except UnavailableError:
         hook.remove()
         config._attn_implementation = original
         raise
-    AttentionInterface.register(IMPLEMENTATION, _attend)
     config._attn_implementation = IMPLEMENTATION
+    return kernel_problem
+
+
+def _register_checked(layouts: Sequence[_Layout], device: torch.device, *, use_kernel: bool) -> None:
+    for layout in layouts:
+        _check_kernel(layout, device, use_kernel=use_kernel)
+    AttentionInterface.register(IMPLEMENTATION, partial(_attend, use_kernel=use_kernel))
 
 
 def uses_varlen_attention(model: Any) -> bool:
@@ -90,8 +107,6 @@ def run_kernel(
     window: int | None,
 ) -> torch.Tensor:
     """Run causal attention on tensors of shape (tokens, heads, size). A token attends to at most `window` tokens."""
-    if not has_kernel():
-        raise UnavailableError(f"PyTorch {torch.__version__} is too old for it")
     from torch.nn.attention.varlen import varlen_attn
 
     output = varlen_attn(  # type: ignore[call-arg, unused-ignore]
@@ -110,24 +125,54 @@ def run_kernel(
     return output
 
 
+def _run_each_document(
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+    lengths: Sequence[int],
+    *,
+    scale: float | None,
+    window: int | None,
+) -> torch.Tensor:
+    """Compute the result of `run_kernel` on any device. `lengths` are on the host, so this does not synchronize."""
+    # With enable_gqa, a GPU without FlashAttention would hold all attention scores in memory.
+    if (group_size := query.shape[1] // key.shape[1]) > 1:
+        key, value = (tensor.repeat_interleave(group_size, dim=1) for tensor in (key, value))
+    outputs = []
+    for document in zip(*(torch.split(tensor, list(lengths)) for tensor in (query, key, value)), strict=True):
+        queries, keys, values = (tensor.transpose(0, 1).unsqueeze(0) for tensor in document)
+        length = len(document[0])
+        mask = None
+        if window is not None and window < length:
+            mask = query.new_ones(length, length, dtype=torch.bool).tril().triu(1 - window)
+        output = scaled_dot_product_attention(queries, keys, values, mask, is_causal=mask is None, scale=scale)
+        outputs.append(output.squeeze(0).transpose(0, 1))
+    return torch.cat(outputs)
+
+
 def _attend(
-    _module: Any, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, _mask: None, **options: Any
+    _module: Any,
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+    _mask: None,
+    *,
+    use_kernel: bool,
+    **options: Any,
 ) -> tuple[torch.Tensor, None]:
     """Map inputs of shape (samples, heads, length, size) to an output of shape (samples, length, heads, value_size)."""
     samples, heads, length, key_size = query.shape
     value_size = value.shape[-1]
-    if value_size != key_size:  # Latent attention has smaller values, but the kernel needs equal sizes.
+    if value_size != key_size:  # Latent attention has smaller values, but the fused kernels need equal sizes.
         value = pad(value, (0, key_size - value_size))
     query, key, value = (tensor.transpose(1, 2).flatten(0, 1) for tensor in (query, key, value))
-    output = run_kernel(
-        query,
-        key,
-        value,
-        options["cu_seq_lens_q"],
-        options["max_length_q"],
-        scale=options.get("scaling"),
-        window=options.get("sliding_window"),
-    )
+    scale = options.get("scaling")
+    window = options.get("sliding_window")
+    if use_kernel:
+        boundaries = options["cu_seq_lens_q"]
+        output = run_kernel(query, key, value, boundaries, options["max_length_q"], scale=scale, window=window)
+    else:
+        output = _run_each_document(query, key, value, options["document_lengths"], scale=scale, window=window)
     return output[..., :value_size].reshape(samples, length, heads, value_size).contiguous(), None
 
 
@@ -139,8 +184,8 @@ def _add_document_boundaries(_model: Any, arguments: Any, options: dict[str, Any
 
 
 def _find_boundaries(position_ids: torch.Tensor) -> dict[str, Any]:
-    offsets, longest = Documents.from_positions(position_ids.cpu())
-    return Documents(offsets.to(position_ids.device), longest)._asdict()
+    documents = Documents.from_positions(position_ids.cpu())
+    return documents._replace(cu_seq_lens_q=documents.cu_seq_lens_q.to(position_ids.device))._asdict()
 
 
 def _require_plain_attention(model: Any, config: Any) -> None:
@@ -164,7 +209,7 @@ def _record_layouts(engine: Engine) -> list[_Layout]:
     def record(_module: Any, query: Any, key: Any, value: Any, mask: Any, **options: Any) -> tuple[torch.Tensor, None]:
         samples, heads, length, key_size = query.shape
         problems.extend(f"the model uses {name}" for name in _UNSUPPORTED_OPTIONS if options.get(name) is not None)
-        if mask is not None or "cu_seq_lens_q" not in options:
+        if mask is not None or not options.keys() >= set(Documents._fields):
             problems.append("the model builds its own attention mask")
         has_window = options.get("sliding_window") is not None
         layouts.append(
@@ -185,8 +230,8 @@ def _record_layouts(engine: Engine) -> list[_Layout]:
     return list(dict.fromkeys(layouts))
 
 
-def _check_kernel(layout: _Layout, device: torch.device) -> None:
-    """Compare the kernel's output and gradients with fp32 attention under a dense mask, on random inputs."""
+def _check_kernel(layout: _Layout, device: torch.device, *, use_kernel: bool) -> None:
+    """Compare an implementation's output and gradients with fp32 attention under a dense mask, on random inputs."""
     rows = [list(itertools.chain(*map(range, lengths))) for lengths in _PROBE_DOCUMENTS]
     positions = torch.tensor(rows, device=device)
     samples, length = positions.shape
@@ -203,9 +248,8 @@ def _check_kernel(layout: _Layout, device: torch.device) -> None:
     output_gradient = draw(layout.heads, layout.value_size).detach().transpose(1, 2)
     window = _PROBE_WINDOW if layout.has_window else None
     try:
-        output, _ = _attend(
-            None, *inputs, None, scaling=layout.scaling, sliding_window=window, **_find_boundaries(positions)
-        )
+        options = _find_boundaries(positions) | {"scaling": layout.scaling, "sliding_window": window}
+        output, _ = _attend(None, *inputs, None, use_kernel=use_kernel, **options)
         actual = output.detach(), *torch.autograd.grad(output, inputs, output_gradient)
     except (RuntimeError, TypeError, ValueError) as error:
         raise UnavailableError(describe_failure(error)) from error
