@@ -628,7 +628,7 @@ class Trainer:
         self.log.detail(
             f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()},"
             f" sequence length {training.get_sequence_length()}"
-            f" and activationCheckpointing: {training.activation_checkpointing or 'Always'}"
+            f" and activationCheckpointing: {training.activation_checkpointing}"
         )
 
     def _log_start(self) -> None:

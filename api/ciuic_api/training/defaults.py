@@ -26,6 +26,8 @@ BATCH_SIZE = "batchSize"
 SOURCE_WEIGHT = "sourceWeight"
 """The weight of each source of records if the job gives no weights. With None, an epoch has each record once."""
 OVERLONG_RECORDS = "data.overlongRecords"
+ACTIVATION_CHECKPOINTING = "activationCheckpointing"
+"""With None, each start decides by the free memory."""
 MIN_BATCH_SIZE = 4
 MIN_EPOCH_STEPS = 50
 SAMPLES_PER_RANK = 8
@@ -55,11 +57,11 @@ _TABLE: dict[str, tuple[Any, ...]] = {
     "guards.spikeSigma":        (SPIKE_SIGMA, SPIKE_SIGMA, 0.0,      0.0),
 }
 # fmt: on
-_FOR_ALL_KINDS: Defaults = {OVERLONG_RECORDS: "Truncate", SOURCE_WEIGHT: None}
+_FOR_ALL_KINDS: Defaults = {ACTIVATION_CHECKPOINTING: None, OVERLONG_RECORDS: "Truncate", SOURCE_WEIGHT: None}
 DEFAULTS = {
     kind: {path: row[column] for path, row in _TABLE.items()} | _FOR_ALL_KINDS for column, kind in enumerate(Kind)
 }
-FORMER_DEFAULTS: Defaults = {OVERLONG_RECORDS: "Truncate"}
+FORMER_DEFAULTS: Defaults = {ACTIVATION_CHECKPOINTING: "Always", OVERLONG_RECORDS: "Truncate"}
 """The value that a field had before it joined the table. Stored runs depend on it, so it never changes."""
 
 

@@ -44,6 +44,8 @@ USABLE_DEVICE_FRACTION = 0.9
 fragmentation."""
 USABLE_CPU_FRACTION = 0.8
 """The same for training on a CPU, where the rest must also hold the process itself."""
+DEFAULT_ACTIVATION_MARGIN = 2
+"""If activationCheckpointing is omitted, it is off only if this multiple of the estimated activations fits."""
 HOST = {"device": "cpu"}
 DISK = {"device": "nvme", "nvme_path": "/cache"}
 OFFLOADS: tuple[dict[str, dict[str, str]], ...] = (
@@ -112,7 +114,7 @@ class MemoryBudget:
     device_in_use: int = 0
     """The bytes of `device` that the driver, the libraries and other processes have already taken."""
     dense_mask: bool = False
-    """Whether the accelerator lacks variable-length attention."""
+    """Whether the accelerator lacks the variable-length kernel, so that a sliding window needs a mask."""
     snapshots: SnapshotSpace | None = None
     """The other limits on snapshots, or None if the job takes none."""
 
@@ -164,7 +166,8 @@ class MemoryBudget:
 def estimate_memory(training: Training, world_size: int, *, cpu: bool, dense_mask: bool = False) -> Estimate:
     """Estimate the peak memory of one rank. The DeepSpeed overrides must already be applied to `training`.
 
-    Set `dense_mask` for an accelerator without variable-length attention.
+    Set `dense_mask` for an accelerator without the variable-length kernel. Only some models then need a mask, but the
+    estimate does not know which.
     """
     model = training.model.dimensions(training.expert_parallel)
     config = training.deepspeed_config()
@@ -266,11 +269,12 @@ def _estimate_pass(training: Training, element_bytes: int, *, has_mask: bool, cp
 
 
 def _estimate_kept_bytes(training: Training, element_bytes: int, layer_bytes: int, *, cpu: bool) -> int:
-    """Return the memory that activation checkpointing would save, or 0 if it is on or `Auto` is not resolved yet."""
+    """Return the memory that activation checkpointing would save, or 0 if it is on or not resolved yet."""
     if training.activation_checkpointing is not ActivationCheckpointing.DISABLED:
         return 0
     model = training.model.dimensions(training.expert_parallel)
-    if cpu and training.model.get_preset():  # CPUs have no fused kernel for latent attention, so its scores are kept.
+    if cpu and training.model.get_preset() and not training.document_masking:
+        # transformers' own latent attention has no fused kernel on CPUs, so its scores are kept.
         scores = count_micro_batch_tokens(training) * training.get_sequence_length()
         layer_bytes += scores * training.model.architecture().num_attention_heads * 4
     if _needs_partitioned_weights(training):  # Autograd keeps views of the gathered weights, so ZeRO cannot free them.
@@ -317,8 +321,8 @@ def split_samples(total: int, weights: Sequence[int]) -> tuple[int, ...]:
 def resolve_auto_sizes(training: Training, world_size: int, budget: MemoryBudget, longest: int) -> Training:
     """Replace `Auto` sequence length and micro-batch size with the largest values that fit in memory.
 
-    Then resolve `Auto` activation checkpointing. It comes last, so that it cannot change the sizes and thus the
-    results. `longest` is the longest sequence, in tokens, that the data can provide.
+    Then resolve `Auto` or omitted activation checkpointing. It comes last, so that it cannot change the sizes and thus
+    the results. `longest` is the longest sequence, in tokens, that the data can provide.
     """
     # Larger sizes must not push the snapshots out of memory, so these are placed next to the smallest sizes first.
     layout = budget.place_snapshots(budget.estimate(training, world_size))
@@ -335,13 +339,24 @@ def resolve_auto_sizes(training: Training, world_size: int, budget: MemoryBudget
         training = _select_first_fit(
             [_regroup_batches(training, micro_steps) for micro_steps in divisors], world_size, budget
         )
-    if training.activation_checkpointing is ActivationCheckpointing.AUTO:
-        choices = [ActivationCheckpointing.DISABLED, ActivationCheckpointing.ALWAYS]
-        if training.rank_weights is not None and training.get_rank_weights() is None:
-            # The largest micro-batch is not known before it is measured.
-            choices.remove(ActivationCheckpointing.DISABLED)
-        training = _select_first_fit([_with_checkpointing(training, choice) for choice in choices], world_size, budget)
+    if training.activation_checkpointing in (None, ActivationCheckpointing.AUTO):
+        is_off = _can_skip_recomputation(training, world_size, budget)
+        choice = ActivationCheckpointing.DISABLED if is_off else ActivationCheckpointing.ALWAYS
+        training = _with_checkpointing(training, choice)
     return training
+
+
+def _can_skip_recomputation(training: Training, world_size: int, budget: MemoryBudget) -> bool:
+    """Return whether a job fits without activation checkpointing. One that has not asked for `Auto` needs a margin."""
+    if training.rank_weights is not None and training.get_rank_weights() is None:
+        return False  # The largest micro-batch is not known before it is measured.
+    needed = budget.estimate(_with_checkpointing(training, ActivationCheckpointing.DISABLED), world_size)
+    if training.activation_checkpointing is None:
+        # Dynamic accumulation reads the free memory, so using more of it would change the batch size.
+        if not training.model.has_known_layers() or training.accumulation.mode is AccumulationMode.DYNAMIC:
+            return False
+        needed = replace(needed, activations=DEFAULT_ACTIVATION_MARGIN * needed.activations)
+    return not budget.subtract_margin().describe_exceeded_limits(needed.device, needed.on_host)
 
 
 def _with_checkpointing(training: Training, choice: ActivationCheckpointing) -> Training:

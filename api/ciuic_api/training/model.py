@@ -467,6 +467,10 @@ class Model(Schema):
             return True
         return self.config is not None and bool(self._parameters or self.config.count_parameters())
 
+    def has_known_layers(self) -> bool:
+        """Return whether the memory estimate knows the model's type: DeepSeek-V2 or V3, Llama, Mistral or Qwen."""
+        return bool(self.get_preset() or (self.config is not None and self.config.count_parameters()))
+
     def architecture(self) -> Architecture:
         """Return the preset's architecture with the changes in `config`. This is only meaningful with a preset."""
         if self.preset is None or self.config is None:

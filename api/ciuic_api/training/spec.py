@@ -610,8 +610,9 @@ class Training(Schema):
     activation_checkpointing: ActivationCheckpointing | None = None
     """Whether each layer is computed again in the backward pass, which saves memory and adds about a third to the
     computation. With `Disabled`, a rank keeps the activations and gathered weights of all layers. `Auto` selects
-    `Disabled` at each start if the memory estimate allows it. If omitted, it is `Always`. The setting does not affect
-    the results or the checkpoints."""
+    `Disabled` at each start if the memory estimate allows it. If omitted, that also needs a DeepSeek-V2, V3, Llama,
+    Mistral or Qwen model, and room for twice the estimated activations. The setting does not affect the results or the
+    checkpoints."""
     document_masking: bool = True
     """If true, tokens attend only to their own document, and position IDs restart at each document. If false, each
     sample is one sequence, as in DeepSeek-V3's pretraining. Records are then not packed."""

@@ -2,6 +2,7 @@
 
 import importlib
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 
@@ -67,6 +68,15 @@ def with_varlen_attention(*patches: Any, ignore_boundaries: bool = False) -> Non
     device.Device.has_varlen_attention = property(lambda _: True)
     for patch in patches:
         patch()
+
+
+def as_engine(model: Any) -> Any:
+    """Return as much of an engine as the checks of the kernels need, without DeepSpeed."""
+
+    class PlainEngine(SimpleNamespace):
+        __call__ = model.__call__
+
+    return PlainEngine(module=model, model_config=model.config, device="cpu", eval=model.eval, train=model.train)
 
 
 def after_build(inspect_engine: Any) -> None:

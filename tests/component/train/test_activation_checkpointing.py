@@ -9,7 +9,7 @@ import pytest
 from ciuic_api.training.memory_estimate import estimate_memory
 from ciuic_api.training.spec import Training
 from tests.component.train.jobs import SHORT_RUN, training
-from tests.component.train.patches import after_build
+from tests.component.train.patches import after_build, as_engine
 from tests.support.processes.ranks import call, job
 
 LIKE_QWEN = {
@@ -30,9 +30,9 @@ def print_recomputation() -> None:
 
 def test_results_do_not_depend_on_checkpointing(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
     results = []
-    for value, recomputes in (("Always", True), ("Auto", False)):
+    for value, recomputes in (("Always", True), (None, False)):
         fields = training(data, **SHORT_RUN | {"steps": 3}, activationCheckpointing=value, auxLossCoefficient=0.001)
-        with job(context, tmp_path / value, fields, patch=print_recomputation) as running:
+        with job(context, tmp_path / str(value), fields, patch=print_recomputation) as running:
             attempt = running.start(1)
             assert attempt.wait() == (0, 0), attempt.outputs()
         assert f"RECOMPUTES {recomputes}" in attempt.output(0)
@@ -45,6 +45,7 @@ def measure_saved_bytes(settings: Training) -> int:
     import torch
 
     from ciuic_trainer.data.batch import Batch
+    from ciuic_trainer.kernels.varlen_attention import enable_varlen_attention
     from ciuic_trainer.model.build import build_model, build_transformers_config, compute_loss_sum
     from ciuic_trainer.model.document_mask import isolate_documents
 
@@ -52,6 +53,7 @@ def measure_saved_bytes(settings: Training) -> int:
     model = build_model(build_transformers_config(settings.model, length)).bfloat16().train()
     model.activation_checkpointing_disable()
     isolate_documents(model, 0)
+    enable_varlen_attention(as_engine(model), use_kernel=False)
     storages = {}
 
     def record(tensor: torch.Tensor) -> torch.Tensor:

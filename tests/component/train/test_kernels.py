@@ -3,7 +3,6 @@
 from functools import partial
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,7 +10,7 @@ import pytest
 from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.model import Model
 from tests.component.train.jobs import SHORT_RUN, training
-from tests.component.train.patches import with_logits_limit, with_varlen_attention
+from tests.component.train.patches import as_engine, with_logits_limit, with_varlen_attention
 from tests.support.processes.ranks import call, job
 
 VOCABULARY = 1024
@@ -53,10 +52,7 @@ def compare_gradients(config: dict[str, Any] | None, kernel: str) -> float | str
         loss = compute_cross_entropy(model, labels, input_ids=tokens, use_cache=False)
         return [loss.detach(), *torch.autograd.grad(loss / 7, list(model.parameters()))]
 
-    class PlainEngine(SimpleNamespace):
-        __call__ = model.__call__
-
-    engine: Any = PlainEngine(module=model, model_config=model.config, device="cpu", eval=model.eval, train=model.train)
+    engine = as_engine(model)
     expected = compute_results()
     try:
         if kernel == "loss":

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from ciuic_api.training.defaults import FORMER_DEFAULTS
 from ciuic_api.training.memory_estimate import (
     GIB,
     MemoryBudget,
@@ -18,6 +19,15 @@ from ciuic_api.training.model import Model
 from ciuic_api.training.snapshot_layout import SnapshotSpace
 from ciuic_api.training.spec import Training
 from tools.recipes import CONFIGS
+
+SMALL_CONFIG = {
+    "vocab_size": 256,
+    "hidden_size": 64,
+    "intermediate_size": 128,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+}
 
 
 def training(**fields: Any) -> Training:
@@ -273,7 +283,13 @@ def test_large_moe_models_need_expert_parallelism() -> None:
         ({"activationCheckpointing": "Auto"}, 40, "Always"),
         ({"activationCheckpointing": "Auto", "microBatchSize": 2, "rankWeights": {"mode": "Auto"}}, 999, "Always"),
         ({"activationCheckpointing": "Disabled"}, 40, "Disabled"),
-        ({}, 999, None),
+        ({}, 999, "Disabled"),
+        ({}, 80, "Always"),
+        ({"activationCheckpointing": "Auto"}, 80, "Disabled"),
+        ({"activationCheckpointing": "Always"}, 999, "Always"),
+        ({"accumulation": {"mode": "Dynamic"}}, 999, "Always"),
+        ({"model": {"config": SMALL_CONFIG | {"model_type": "llama"}}}, 999, "Disabled"),
+        ({"model": {"config": SMALL_CONFIG | {"model_type": "gemma2"}}}, 999, "Always"),
     ],
 )
 def test_auto_turns_checkpointing_off_if_memory_allows(
@@ -281,6 +297,12 @@ def test_auto_turns_checkpointing_off_if_memory_allows(
 ) -> None:
     resolved = resolve_auto_sizes(training(**{"microBatchSize": 1} | fields), 64, make_budget(device), 4096)
     assert resolved.activation_checkpointing == expected
+
+
+def test_stored_run_keeps_recomputing() -> None:
+    unresolved = Training.model_validate({"steps": 1})
+    stored = unresolved.resolve(2, unresolved.get_defaults() | FORMER_DEFAULTS)
+    assert resolve_auto_sizes(stored, 2, make_budget(999), 4096).activation_checkpointing == "Always"
 
 
 @pytest.mark.parametrize("device", [24, 80, 999])
