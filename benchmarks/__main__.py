@@ -33,7 +33,7 @@ BENCHMARKS = {
     ),
     "hook-overhead": Benchmark("hook_overhead", "The CPU time that the startup hook adds"),
     "local-overhead": Benchmark("local_overhead", "The start and the steps of a local run compared with torchrun"),
-    "fine-tuning": Benchmark("fine_tuning", "The steps, losses and time of a fine-tune compared with TRL"),
+    "fine-tuning": Benchmark("fine_tuning.__main__", "The speed and memory of fine-tunes beside TRL and plain ZeRO-3"),
     "save-pauses": Benchmark("save_pauses", "A pooled automatic save compared with an ordinary one"),
     "save-planning": Benchmark(
         "save_planning", "The CPU time of a sharded save at 64 simulated ranks", measures_time=False
