@@ -25,8 +25,8 @@ def test_v3_resumes_exactly_and_rarely_waits_for_the_device(tmp_path: Path, expe
         "auxLossCoefficient": 0.001,
         "expertParallel": expert_parallel,
     }
-    first = train(tmp_path, 1, fields)
-    resumed = train(tmp_path, 2, fields | {"activationCheckpointing": "Auto"}, CheckpointId(STEPS - 1, 1))
+    first = train(tmp_path, 1, fields | {"activationCheckpointing": "Always"})
+    resumed = train(tmp_path, 2, fields, CheckpointId(STEPS - 1, 1))
     assert "activationCheckpointing: Disabled" in resumed.outputs[0]
     assert len(first.read_losses()) == STEPS and resumed.read_losses() == first.read_losses()[-1:]
     assert resumed.digests == first.digests

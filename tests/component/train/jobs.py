@@ -33,6 +33,7 @@ def training(data: Path, **changes: Any) -> dict[str, Any]:
         "accumulation": {"steps": 2, "mode": "ByStep", "stages": STAGES, "rateScaling": "SquareRoot"},
         "learningRate": {"warmup": "LayerWise", "reduceOnPlateau": PLATEAU},
         "eval": {"everySteps": 20, "batches": 2},
+        "activationCheckpointing": "Always",  # As in a large job, ZeRO then gathers and releases each layer.
     }
     if "model" in changes:  # Other small models do not get the defaults of the Tiny preset.
         fields |= {"sequenceLength": 64, "microBatchSize": 4}

@@ -29,6 +29,7 @@ def describe_training(model: Path, data: Path, **changes: Any) -> dict[str, Any]
         "microBatchSize": 2,
         "accumulation": {"steps": 1},
         "documentMasking": False,
+        "activationCheckpointing": "Always",
         "auxLossCoefficient": 0,
         "learningRate": {"peak": 0.01, "warmupSteps": 1},
         "weightDecay": 0.1,
