@@ -713,8 +713,9 @@ spec:
                     type: string
                     description: Whether each layer is computed again in the backward pass, which saves memory and adds about
                       a third to the computation. With `Disabled`, a rank keeps the activations and gathered weights of all
-                      layers. `Auto` selects `Disabled` at each start if the memory estimate allows it. If omitted, it is
-                      `Always`. The setting does not affect the results or the checkpoints.
+                      layers. `Auto` selects `Disabled` at each start if the memory estimate allows it. If omitted, that also
+                      needs a DeepSeek-V2, V3, Llama, Mistral or Qwen model, and room for twice the estimated activations.
+                      The setting does not affect the results or the checkpoints.
                     enum:
                     - Always
                     - Disabled
