@@ -3,7 +3,7 @@
 import glob
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import cache
 from pathlib import Path, PurePosixPath
 
@@ -14,8 +14,9 @@ SECONDARY_SUFFIXES = (".arrow", ".csv", ".tsv")
 """In a directory, these files count only if there are no others. They are often metadata."""
 DATASET_METADATA = ("dataset_info.json", "dataset_dict.json", "state.json")
 """The datasets library writes these beside the data."""
-TABLE_SUFFIXES = (".parquet", *SECONDARY_SUFFIXES)
-DATA_SUFFIXES = (*JSON_SUFFIXES, *TABLE_SUFFIXES, ".txt", *TOKEN_SUFFIXES)
+DATA_SUFFIXES = (*JSON_SUFFIXES, ".parquet", *SECONDARY_SUFFIXES, ".txt", *TOKEN_SUFFIXES)
+WORKBOOK_SUFFIXES = (".xlsx", ".xls", ".ods")
+"""In a directory, these files count only if there are no secondary ones either."""
 RUN_MARKERS = (("places", "state"), ("attempts", "claims"))
 """The directory of the local runs has the first two entries, and a run in a store the others."""
 MODEL_MARKERS = (("config.json", "tokenizer_config.json"), ("adapter_config.json",))
@@ -31,11 +32,11 @@ def split_suffixes(name: str) -> tuple[str, str | None]:
     return path.suffix, codec
 
 
-def list_data_files(path: str) -> list[str]:
+def list_data_files(path: str, on_note: Callable[[str], object] = lambda note: None) -> list[str]:
     """List a file, the data files below a directory, or the files that match a pattern, in the order of reading."""
     if Path(path).is_dir():
         files = [file for file in Path(path).rglob("*") if is_data_file(str(file.relative_to(path)))]
-        return drop_secondary_files(_select_files(files, Path(path)))
+        return choose_directory_files(str(Path(path)), _select_files(files, Path(path)), on_note)
     if WILDCARD.search(path) and not Path(path).exists():
         names = glob.glob(path, recursive=True)  # noqa: PTH207 - the pattern is absolute
         return _select_files(list(map(Path, names)), Path(WILDCARD.split(path)[0] + "*").parent)
@@ -55,10 +56,26 @@ def has_markers(directory: Path, markers: tuple[tuple[str, ...], ...]) -> bool:
 
 
 def is_data_file(relative_path: str) -> bool:
-    is_hidden = any(part.startswith((".", "_")) for part in relative_path.split("/"))
-    is_metadata = Path(relative_path).name in DATASET_METADATA
-    return not is_hidden and not is_metadata and split_suffixes(relative_path)[0] in DATA_SUFFIXES
+    """Return whether a file in a directory may hold data. Excel keeps a lock file with ~$ beside an open workbook."""
+    name = Path(relative_path).name
+    suffix, _ = split_suffixes(name)
+    is_hidden = any(part.startswith(".") for part in relative_path.split("/"))
+    is_workbook = suffix in WORKBOOK_SUFFIXES and not name.startswith("~$")
+    return not is_hidden and name not in DATASET_METADATA and (suffix in DATA_SUFFIXES or is_workbook)
 
 
-def drop_secondary_files(names: Collection[str]) -> list[str]:
-    return [name for name in names if split_suffixes(name)[0] not in SECONDARY_SUFFIXES] or list(names)
+def choose_directory_files(directory: str, files: Collection[str], on_note: Callable[[str], object]) -> list[str]:
+    """Return the data files of a directory that are read, and name each of the others in a note."""
+    visible = {file: _rank_format(file) for file in files if "/_" not in "/" + file.removeprefix(f"{directory}/")}
+    best = min(visible.values(), default=0)
+    for file in files:
+        if file not in visible:
+            on_note(f"{file} is left out, because a name in its path begins with _; to read it, name it as data")
+        elif visible[file] > best:
+            on_note(f"{file} is left out, because {directory} has data in another format; to read it, name it as data")
+    return [file for file, rank in visible.items() if rank == best]
+
+
+def _rank_format(name: str) -> int:
+    suffix, _ = split_suffixes(name)
+    return 2 if suffix in WORKBOOK_SUFFIXES else int(suffix in SECONDARY_SUFFIXES)

@@ -4,7 +4,6 @@ The value is a pip requirements file, or the pyproject.toml or setup.py of a Pyt
 by extras and dependency groups in brackets, as in `pyproject.toml[train,cpu]`.
 """
 
-import codecs
 import os
 import re
 import shlex
@@ -16,6 +15,8 @@ from typing import Any
 
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
+
+from ciuic_api.decoding import OnNote, read_text
 
 PYPROJECT = "pyproject.toml"
 SETUP_SCRIPT = "setup.py"
@@ -59,7 +60,7 @@ def _read_requirement(line: str) -> Requirement | None:
         return None
 
 
-def read_requirements_file(file: Path, seen: set[Path] | None = None) -> list[str]:
+def read_requirements_file(file: Path, on_note: OnNote = lambda note: None, seen: set[Path] | None = None) -> list[str]:
     """Return the requirements and options in a pip requirements file, and in the local files that it includes.
 
     The lines have no comments, and mean the same in a file in another directory. Raises OSError.
@@ -68,15 +69,13 @@ def read_requirements_file(file: Path, seen: set[Path] | None = None) -> list[st
     if file.resolve() in seen:
         return []
     seen.add(file.resolve())
-    content = file.read_bytes()
-    encoding = "utf-16" if content.startswith(codecs.BOM_UTF16_LE) else "utf-8-sig"  # PowerShell writes UTF-16.
-    text = re.sub(r"(?m)(^|[ \t])#.*", "", content.decode(encoding, errors="replace"))
+    text = re.sub(r"(?m)(^|[ \t])#.*", "", read_text(file, on_note, is_strict=False))
     lines = []
     for line in map(str.strip, re.sub(r"\\\r?\n", "", text).splitlines()):
         option = _PATH_OPTION.fullmatch(line)
         if option and os.path.exists(path := file.parent / option[2].strip("\"'")):  # noqa: PTH110 - Path may raise
             if option[1] in ("-r", "--requirement") and path.is_file():
-                lines += read_requirements_file(path, seen)
+                lines += read_requirements_file(path, on_note, seen)
             else:
                 lines.append(f"{option[1]} {shlex.quote(str(path.absolute()))}")
         elif line:
@@ -105,7 +104,7 @@ def find_uv_calls(root: Path, command: Sequence[str]) -> list[str]:
             path = Path(os.path.normpath(root / name))
             if path not in seen and path.is_relative_to(root) and os.path.isfile(path):  # noqa: PTH113 - Path may raise
                 seen.add(path)
-                texts.append(path.read_text(errors="replace"))
+                texts.append(read_text(path, is_strict=False))
     return calls
 
 

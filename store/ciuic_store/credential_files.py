@@ -1,15 +1,20 @@
 """Recognizes files that hold credentials, by their names and by their content. They are never uploaded or published.
 
 Leaving out a source file breaks the job, so the content must have a token whose issuer gives it a fixed prefix and
-length. Placeholders, such as hf_xxxx and the keys in the documentation of AWS, do not count.
+length. Placeholders, such as hf_xxxx and the keys in the documentation of AWS, do not count. A file is searched
+both as bytes and as decoded text, so that no encoding hides a token.
 """
 
+import codecs
+import io
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 import yaml
 from pathspec import GitIgnoreSpec
+
+from ciuic_api.decoding import BYTE_ORDER_MARK, UTF_8, detect_encoding, read_sample
 
 NAME_PATTERNS = (
     ".env",
@@ -108,7 +113,8 @@ def may_hold_credentials(path: Path) -> bool:
     if has_credential_name(path.relative_to(path.anchor).as_posix()):
         return True
     with path.open("rb") as file:
-        return _KEY_FILE.search(file.read(KEY_SEARCH_BYTES)) is not None
+        start = file.read(KEY_SEARCH_BYTES)
+    return any(map(_KEY_FILE.search, (start, _create_transcoder(start)(start))))
 
 
 def has_credential_name(name: str) -> bool:
@@ -132,14 +138,30 @@ def search_file(path: Path, values: Collection[bytes] = ()) -> bool:
     """
     with path.open("rb") as file:
         block = file.read(MAX_SEARCH_BYTES)
-        is_binary = b"\0" in block
+        transcode = _create_transcoder(block)
+        text = transcode(block)
+        is_binary = b"\0" in text
         if search_content(path.name, block) or (is_binary and find_token(_extract_pickled_strings(block))):
             return True
-        while not (find_token(block) or any(value in block for value in values)):
+        while not any(find_token(form) or any(value in form for value in values) for form in {block, text}):
             if is_binary or not (more := file.read(MAX_SEARCH_BYTES)):
                 return False
             block = block[-OVERLAP_BYTES:] + more
+            text = text[-OVERLAP_BYTES:] + transcode(more)
     return True
+
+
+def is_binary_start(start: bytes) -> bool:
+    """Return whether a file that begins with these bytes is not text."""
+    return b"\0" in _create_transcoder(start)(start)
+
+
+def _create_transcoder(start: bytes) -> Callable[[bytes], bytes]:
+    """Return a function that converts the consecutive blocks of a file, which begins with `start`, to UTF-8."""
+    # Most files are ASCII, and a project may have thousands.
+    encoding = UTF_8 if start.isascii() else detect_encoding(read_sample(io.BytesIO(start)))
+    decoder = codecs.getincrementaldecoder(encoding)(errors="replace")
+    return lambda block: decoder.decode(block).removeprefix(BYTE_ORDER_MARK).encode()
 
 
 def _extract_pickled_strings(content: bytes) -> bytes:
@@ -150,8 +172,13 @@ def _extract_pickled_strings(content: bytes) -> bytes:
 
 def search_content(name: str, content: bytes) -> str | None:
     """Return the credential in the first MAX_SEARCH_BYTES of a file as a phrase, or None."""
-    if b"\0" in content:
+    text = _create_transcoder(content)(content)
+    if b"\0" in text:
         return None
+    return _search_text(name, text) or (_search_text(name, content) if text != content else None)
+
+
+def _search_text(name: str, content: bytes) -> str | None:
     if b"PRIVATE KEY" in content and _KEY_FILE.search(content):
         return "a private key"
     if name.endswith((".yaml", ".yml", ".json")) and _SECRET_KIND.search(content) and _has_secret(content):

@@ -236,7 +236,7 @@ class Publisher:
         first = files[0]
         if first.size_bytes <= SMALL_FILE_BYTES:
             contents = _read_small_files(files)
-        elif b"\0" in first.location.read_start(first.stored_name, BINARY_SEARCH_BYTES):
+        elif credential_files.is_binary_start(first.location.read_start(first.stored_name, BINARY_SEARCH_BYTES)):
             return []
         else:
             contents = [first.location.read_start(first.stored_name, credential_files.MAX_SEARCH_BYTES)]

@@ -36,6 +36,7 @@ from ciuic_agent.preflight.software import find_rank_python
 from ciuic_agent.project.dependencies import find_mismatched_libraries, list_dependencies, list_direct_packages
 from ciuic_agent.project.errors import PreparationError
 from ciuic_agent.ranks.processes import signal_group
+from ciuic_api.decoding import read_text
 from ciuic_api.requirements import (
     LOCK_FILE,
     REPLACE_TORCH,
@@ -196,7 +197,7 @@ class Installer:
                 f"The file {self._name}, which code.requirements names, is not in the uploaded code.",
                 "Check its path, and that .gitignore does not exclude it.",
             )
-        return path.read_text(errors="replace")
+        return read_text(path, is_strict=False)
 
     def _install_recorded(self, image: Image, protected: Mapping[str, str], recorded: str) -> None:
         lines = [line for line in recorded.splitlines() if line and not line.startswith("#")]

@@ -1,11 +1,13 @@
 """Reads and validates job files without a cluster. Each error names the field, its value and the remedy."""
 
 import difflib
+import io
 import json
 import re
 import shlex
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args
@@ -14,6 +16,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
 from ciuic_api import API_VERSION, KIND
+from ciuic_api.decoding import DecodingError, decode_lines
 from ciuic_api.names import MAX_JOB_NAME
 from ciuic_api.schedulers import find_scheduling_errors
 from ciuic_api.schema import (
@@ -25,7 +28,7 @@ from ciuic_api.schema import (
     without_nulls,
 )
 from ciuic_api.spec.job import Accelerator, JobSpec
-from ciuic_api.spec.loader import load_documents
+from ciuic_api.spec.loader import MAX_FILE_BYTES, TOO_LARGE, load_documents
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error, limit_metadata
 from ciuic_api.training.deepspeed_config import DeepSpeed
 from ciuic_api.training.memory_estimate import estimate_memory, find_model_size_error
@@ -33,6 +36,7 @@ from ciuic_api.training.model import Preset
 from ciuic_api.training.spec import Training
 from deepseekjob.cluster.kube import PATHS
 from deepseekjob.errors import ClientError
+from deepseekjob.notices import report_hint
 
 from .pretrained import describe_pretrained
 
@@ -98,11 +102,15 @@ class Submission:
 def read_file(file: Path) -> str:
     """Read a file argument, or standard input if the argument is `-`. Raises ClientError."""
     try:
-        if str(file) == "-":
-            return sys.stdin.read()
-        return file.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        raise ClientError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
+        with nullcontext(sys.stdin.buffer) if str(file) == "-" else file.open("rb") as stream:
+            content = stream.read(MAX_FILE_BYTES + 1)
+        if len(content) > MAX_FILE_BYTES:
+            raise ClientError(f"{file} {TOO_LARGE}")
+        return "".join(decode_lines(io.BytesIO(content), str(file), report_hint))
+    except OSError as error:
+        raise ClientError(f"{file} cannot be read: {error.strerror or error}") from error
+    except DecodingError as error:
+        raise ClientError(str(error)) from error
 
 
 def read_submission(file: str | Path | Mapping[str, Any], *, is_final: bool = True) -> Submission:

@@ -29,6 +29,7 @@ import msgspec
 from ciuic.ipc.atomic_files import write_atomically
 from ciuic.protocol.units import format_bytes
 from ciuic_api.data_files import RUN_MARKERS, has_markers, list_data_files
+from ciuic_api.decoding import read_text
 from ciuic_api.names import WORKSPACE_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.spec.checkpoint import S3_URI_PATTERN
@@ -57,7 +58,7 @@ SETTLED_SECONDS = 2.0
 MODEL_FILES = ("*.safetensors", "config.json", "tokenizer*", "chat_template.*")
 """These files of a model or an adapter decide what a run learns."""
 SKIPPED_NAMES = (".git", ".DS_Store", "__pycache__")
-_DATA_FILE = re.compile(r".*\.(jsonl?|parquet|csv|txt|gz|zst)")
+_DATA_FILE = re.compile(r".*\.(jsonl?|parquet|csv|tsv|xlsx|txt|gz|zst)")
 
 
 class _Piece(NamedTuple):
@@ -310,7 +311,7 @@ def read_chat_template(data: Json, base: Path) -> None:
     """Replace the name of a file in `data.chatTemplate` with its content. Raises ClientError."""
     if (template := data.get("chatTemplate")) and "{" not in template:  # Every Jinja template has a brace.
         try:
-            data["chatTemplate"] = (base / Path(template).expanduser()).read_text(encoding="utf-8")
+            data["chatTemplate"] = read_text(base / Path(template).expanduser(), report_hint)
         except (OSError, ValueError) as error:
             raise ClientError(
                 f"training.data.chatTemplate is {template!r:.200}, which is neither a Jinja template nor a readable"

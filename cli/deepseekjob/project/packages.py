@@ -62,7 +62,7 @@ def apply_packages(spec: Json, task: Task, files: ProjectFiles, given: str | Non
         extras = _select_extras(project, extras, uv_calls)
         _report_project(project, path, extras, files)
     elif path:
-        _report_packages(path, read_requirements_file(files.root / path), files.read_text(path))
+        _report_packages(path, read_requirements_file(files.root / path, report_hint), files.read_text(path))
     if extras:
         spec["code"]["requirements"] = f"{path}[{','.join(extras)}]"
     elif path:

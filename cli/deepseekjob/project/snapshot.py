@@ -30,6 +30,7 @@ from typing import IO
 from pathspec import GitIgnoreSpec
 
 from ciuic.protocol.units import format_bytes
+from ciuic_api.decoding import OnNote, read_text
 from ciuic_api.names import WORKSPACE_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.spec.project import DIGEST_PREFIX
@@ -93,7 +94,7 @@ class ProjectFiles:
         return sum(self.sizes.values())
 
     def read_text(self, name: str) -> str:
-        return (self.root / name).read_text(errors="replace")
+        return read_text(self.root / name, is_strict=False)
 
     def includes(self, path: str) -> bool:
         """Return whether a file, or any file below a directory, is selected."""
@@ -111,7 +112,7 @@ class _Rules:
 
     @classmethod
     def read(cls, file: Path, directory: Path) -> "_Rules":
-        return cls(directory, GitIgnoreSpec.from_lines(filter(_is_valid_pattern, _read_lines(file))))
+        return cls(directory, GitIgnoreSpec.from_lines(filter(_is_valid_pattern, _read_lines(file, report_hint))))
 
     def ignores(self, path: Path, is_directory: bool) -> bool | None:
         """Return whether the last pattern that matches a path ignores it, or None if no pattern matches."""
@@ -222,10 +223,10 @@ def read_named_paths(root: Path) -> set[str]:
     return {line[1:].strip("/ ") for line in _read_lines(root / IGNORE_FILE) if line.startswith("!")}
 
 
-def _read_lines(file: Path) -> list[str]:
+def _read_lines(file: Path, on_note: OnNote = lambda note: None) -> list[str]:
     if not file.is_file():
         return []
-    return file.read_text(encoding="utf-8-sig", errors="replace").splitlines()
+    return read_text(file, on_note, is_strict=False).splitlines()
 
 
 def _read_outer_rules(root: Path) -> list[_Rules]:

@@ -111,7 +111,10 @@ def _require_compatible(saved: RunMetadata, current: RunMetadata) -> None:
         if not problem and old != new:
             problem = f"{name} is {old} in the checkpoint and {new} in this job"
     if saved.data_digest != current.data_digest:
-        problem += ", so the records, the tokenizer or a field of training.data have changed"
+        problem += (
+            ", so the records, the tokenizer or a field of training.data have changed, or an earlier version has"
+            " misread a file"
+        )
     if problem:
         raise IncompatibleCheckpointError(
             f"the checkpoint is incompatible: {problem}; undo the change, or start a run with another name. To keep"

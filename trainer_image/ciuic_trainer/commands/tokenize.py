@@ -1,7 +1,7 @@
 """Convert raw data to token shards, with an existing or newly trained tokenizer: `ciuic-tokenize INPUT... DIRECTORY`.
 
 Writes the tokenizer, manifest.json and the shards to DIRECTORY, which you can then use as training.data.path. The input
-is UTF-8 text, JSON Lines or a JSON array (each optionally .gz or .zst), Parquet, Arrow, CSV, TSV, or uint16 or uint32
+is text, JSON Lines or a JSON array (each optionally .gz or .zst), Parquet, Arrow, CSV, TSV, xlsx, or uint16 or uint32
 tokens (.bin or .npy). A record holds text, messages, or a prompt and a completion. Conversations are rendered with the
 tokenizer's chat template, and only the assistant's tokens count toward the loss. One in every --held-out-every records
 is held out for evaluation.
@@ -21,6 +21,7 @@ from tokenizers import Tokenizer
 from tqdm import tqdm
 
 from ciuic_api.data_files import TOKEN_SUFFIXES, split_suffixes
+from ciuic_api.decoding import DecodingError, read_text
 from ciuic_api.training.spec import Columns, OnInvalid, PromptFormat
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, Manifest, Split
 from ciuic_trainer.data.sources import LocalFiles
@@ -50,7 +51,7 @@ class Options(BuildOptions):
 
 def tokenize(inputs: Sequence[Path], directory: Path, options: Options) -> Manifest:
     """Write token shards and then the manifest, which marks the dataset as complete. Raises ConfigurationError."""
-    files = [file for path in inputs for file in find_local_files(str(path))]
+    files = [file for path in inputs for file in find_local_files(str(path), print)]
     overwritten = [Path(file.name) for file in files if split_suffixes(file.name)[0] in TOKEN_SUFFIXES]
     for path in (*overwritten, *filter(None, [options.tokenizer])):
         location = path if path.is_dir() else path.parent
@@ -65,7 +66,7 @@ def tokenize(inputs: Sequence[Path], directory: Path, options: Options) -> Manif
         encoder = Encoder.load(
             options.tokenizer,
             end_token=options.end_token,
-            chat_template=options.chat_template.read_text(encoding="utf-8") if options.chat_template else None,
+            chat_template=read_text(options.chat_template, print) if options.chat_template else None,
             prompt_format=options.prompt_format,
         )
     with _create_progress_bar(files, "encode") as bar:
@@ -90,7 +91,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             return
         *inputs, directory = paths
         manifest = tokenize(inputs, directory, options)
-    except (ConfigurationError, OSError) as error:
+    except (ConfigurationError, DecodingError, OSError) as error:
         sys.exit(f"error: {error}\nThe fields of training.data are options here, such as --columns or --on-invalid.")
     _print_summary(manifest, directory)
     print(f"training.data.path: {directory}, training.model.config.vocab_size: at least {manifest.vocabulary_size}")
@@ -123,7 +124,13 @@ def _print_summary(manifest: Manifest, directory: Path) -> None:
         print(f"{split}: {size}")
     omissions = Omissions.read(directory)
     for line in filter(
-        None, (omissions.describe_skipped(), omissions.describe_unused_columns(), *omissions.list_pitfalls())
+        None,
+        (
+            *omissions.notes,
+            omissions.describe_skipped(),
+            omissions.describe_unused_columns(),
+            *omissions.list_pitfalls(),
+        ),
     ):
         print(line)
     if not manifest.tokens(Split.HELD_OUT):

@@ -152,7 +152,8 @@ def read_examples(
     first_locations: dict[bool, str] = {}
     unseen_columns: dict[str, str] = options.columns.to_json() if options.columns else {}
     for file in files:
-        for location, value, is_row in read_records(file, options.document_lines, on_read):
+        records = read_records(file, options.document_lines, on_read, options.columns, omissions.add_note)
+        for location, value, is_row in records:
             try:
                 if isinstance(value, InvalidRecordError):
                     raise value

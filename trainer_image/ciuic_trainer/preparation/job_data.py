@@ -28,6 +28,7 @@ from ciuic import progress
 from ciuic.ipc.atomic_files import write_atomically
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.phases import Phase
+from ciuic_api.decoding import OnNote
 from ciuic_api.pod_log import DETAIL_PREFIX
 from ciuic_api.training.spec import RAW_DATA_FIELDS, RUN_SCHEME, SAMPLE_DATA_PATH, OnInvalid, Source, Training
 from ciuic_api.wire.messages import WarningReason
@@ -203,6 +204,8 @@ class JobData:
             self.first_directory = str(directory)
         omissions = Omissions.read(directory)
         files = LocalFiles(directory, name=path)
+        for note in omissions.notes:
+            self._log_note(note)
         if unused := omissions.describe_unused_columns():
             if source.columns or self._training.data.columns or files.manifest.record_index is None:
                 self._log(f"data: in {path}, {unused}")
@@ -259,7 +262,7 @@ class JobData:
 
     def _choose_files(self, path: str, parts: Sequence[bytes], cached: _Stamp | None) -> tuple[list[RawFile], _Stamp]:
         """Return the files to train on, and their stamp. A run that has started with all files of a path keeps them."""
-        found = self._find_files(path)
+        found = self._find_files(path, self._log_note)
         files = self._select_files(found)
         stamp = self._build_stamp(parts, files, cached)
         if self._saved_locations and files != found and _get_store_url(stamp.key) not in self._saved_locations:
@@ -297,8 +300,13 @@ class JobData:
                 " training files, or name this one in training.eval.path (--eval of `finetune`)."
             )
 
-    def _find_files(self, path: str) -> list[RawFile]:
-        return find_remote_files(path, self._env) if path.startswith(S3_SCHEME) else find_local_files(path)
+    def _find_files(self, path: str, on_note: OnNote = lambda note: None) -> list[RawFile]:
+        if path.startswith(S3_SCHEME):
+            return find_remote_files(path, self._env, on_note)
+        return find_local_files(path, on_note)
+
+    def _log_note(self, note: str) -> None:
+        self._log(f"data: {note}")
 
     def _tokenize(self, source: Source, files: Sequence[RawFile], directory: Path) -> None:
         if source.path == SAMPLE_DATA_PATH:
@@ -397,7 +405,7 @@ class _ValidationData(JobData):
         """Accept all settings, because they were written for the training data."""
 
     def _choose_files(self, path: str, parts: Sequence[bytes], cached: _Stamp | None) -> tuple[list[RawFile], _Stamp]:
-        files = self._find_files(path)
+        files = self._find_files(path, self._log_note)
         return files, self._build_stamp(parts, files, cached)
 
 

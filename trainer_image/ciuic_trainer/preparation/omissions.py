@@ -17,6 +17,7 @@ from .examples import MAX_LISTED_COLUMNS, format_columns
 
 REPORT = "omissions.json"
 MAX_EXAMPLE_CHARACTERS = 500
+MAX_NOTES = 100
 MIN_REPORTED_TOKEN_FACTOR = 1.2
 
 
@@ -27,6 +28,8 @@ class Omissions(msgspec.Struct, kw_only=True):
     example: str | None = None
     """The location and the problem of the first skipped record."""
     unused_columns: list[str] = msgspec.field(default_factory=list)
+    notes: list[str] = msgspec.field(default_factory=list)
+    """What the user may not expect of how the files were read, such as an encoding or a title that was left out."""
     answers: int = 0
     answers_without_reasoning: int = 0
     split_records: int = 0
@@ -58,6 +61,11 @@ class Omissions(msgspec.Struct, kw_only=True):
         for name in names:
             if name not in self.unused_columns and len(self.unused_columns) <= MAX_LISTED_COLUMNS:
                 self.unused_columns.append(name.encode(errors="replace").decode())
+
+    def add_note(self, note: str) -> None:
+        note = note.encode(errors="replace").decode()
+        if note not in self.notes and len(self.notes) <= MAX_NOTES:
+            self.notes.append(note if len(self.notes) < MAX_NOTES else "more such notes are not shown")
 
     def describe_skipped(self) -> str | None:
         if not self.skipped:

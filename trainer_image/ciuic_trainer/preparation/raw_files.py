@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from ciuic.ipc.rank_env import RankEnv
-from ciuic_api.data_files import DATA_SUFFIXES, WILDCARD, drop_secondary_files, is_data_file, list_data_files
+from ciuic_api.data_files import DATA_SUFFIXES, WILDCARD, choose_directory_files, is_data_file, list_data_files
+from ciuic_api.decoding import OnNote
 from ciuic_trainer.errors import ConfigurationError, MissingInputError
 from ciuic_trainer.storage import S3_SCHEME, ObjectRange, RemoteFolder, open_remote_folder
 
@@ -25,10 +26,10 @@ class RawFile(NamedTuple):
     local_path: Path | None = None
 
 
-def find_local_files(path: str) -> list[RawFile]:
+def find_local_files(path: str, on_note: OnNote = lambda note: None) -> list[RawFile]:
     """List a file, the data files below a directory, or the files that match a pattern. Raises ConfigurationError."""
     try:
-        stats = {name: Path(name).stat() for name in list_data_files(path)}
+        stats = {name: Path(name).stat() for name in list_data_files(path, on_note)}
     except OSError as error:
         raise ConfigurationError(f"{error.filename} cannot be read: {error.strerror}; correct the path") from error
     found = [
@@ -38,7 +39,7 @@ def find_local_files(path: str) -> list[RawFile]:
     return _require_files(path, found)
 
 
-def find_remote_files(url: str, env: RankEnv) -> list[RawFile]:
+def find_remote_files(url: str, env: RankEnv, on_note: OnNote = lambda note: None) -> list[RawFile]:
     """List an S3 object, the data files below a prefix, or the objects that match a pattern.
 
     Raises ConfigurationError.
@@ -53,8 +54,8 @@ def find_remote_files(url: str, env: RankEnv) -> list[RawFile]:
         if matches or (name.startswith(f"{url}/") and is_data_file(name.removeprefix(f"{url}/"))):
             opener = partial(_open_remote, bucket, entry.key, entry.size_bytes)
             found.append(RawFile(name, entry.size_bytes, entry.etag, opener))
-    if not WILDCARD.search(url):
-        kept = set(drop_secondary_files([file.name for file in found]))
+    if not WILDCARD.search(url) and [file.name for file in found] != [url]:
+        kept = set(choose_directory_files(url, [file.name for file in found], on_note))
         found = [file for file in found if file.name in kept]
     return _require_files(url, found)
 
@@ -62,7 +63,7 @@ def find_remote_files(url: str, env: RankEnv) -> list[RawFile]:
 def _require_files(path: str, files: list[RawFile]) -> list[RawFile]:
     if not files:
         raise MissingInputError(
-            f"{path} has no manifest.json and no data files ({', '.join(DATA_SUFFIXES)}); check the path"
+            f"{path} has no manifest.json and no data files ({', '.join(DATA_SUFFIXES)}, .xlsx); check the path"
         )
     return files
 

@@ -1,33 +1,36 @@
 """Streams records from tables, JSON and text files, and documents from token files.
 
-The datasets library reads the tables. JSON is decoded one record at a time instead, because the library forces all
-records into one table: that changes values, and one bad line fails the whole file. See docs/design/trainer.md.
+The datasets library reads Parquet and Arrow. JSON is decoded one record at a time instead, because the library forces
+all records into one table: that changes values, and one bad line fails the whole file. See docs/design/trainer.md.
 """
 
 import io
 import itertools
-import json
 import re
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any
 
 import numpy as np
 import pyarrow
 
-from ciuic_api.data_files import JSON_SUFFIXES, TABLE_SUFFIXES, split_suffixes
+from ciuic_api.data_files import JSON_SUFFIXES, WORKBOOK_SUFFIXES, split_suffixes
+from ciuic_api.decoding import DecodingError, OnNote, decode_lines
+from ciuic_api.training.spec import Columns
 from ciuic_trainer.data.dataset import Tokens
 from ciuic_trainer.errors import LFS_POINTER, ConfigurationError, LfsPointerError
 
-from .conversation import InvalidRecordError
+from .json_records import read_json
 from .raw_files import RawFile
+from .tables import KnownColumns, Record, read_rows, split_lines
 
 OnRead = Callable[[int], object]
 """Receives the number of stored bytes that were read since the previous call."""
 
-SPREADSHEET_SUFFIXES = (".xlsx", ".xls", ".ods")
+ARROW_SUFFIXES = (".parquet", ".arrow")
+USUAL_DELIMITERS = {".csv": ",", ".tsv": "\t", ".tab": "\t"}
 MAX_POINTER_BYTES = 200
 TABLE_BATCH_ROWS = 1024
 COPY_BLOCK_BYTES = 16 * 1024**2
@@ -37,36 +40,27 @@ MAX_DOCUMENT_TOKENS = 2**18
 MAX_TOKEN_ID = 2**20
 """No vocabulary is this large, but two uint16 tokens that are read as one uint32 almost always exceed it."""
 _JSON_START = re.compile(r"""\[?\s*\{\s*["']""")
-_ARRAY_SEPARATOR = re.compile(r"\s*,?\s*")
 
 
-class Record(NamedTuple):
-    location: str
-    """The file and line or row, for error messages."""
-    value: object
-    """The decoded record, or an InvalidRecordError if only this record cannot be decoded."""
-    is_row: bool = True
-    """This is false for some lines of a text file."""
-
-
-def read_records(file: RawFile, document_lines: int, on_read: OnRead) -> Iterator[Record]:
-    """Yield a file's records.
+def read_records(
+    file: RawFile, document_lines: int, on_read: OnRead, columns: Columns | None, on_note: OnNote
+) -> Iterator[Record]:
+    """Yield a file's records, and pass what the user may not expect of the reading to `on_note`.
 
     Plain text becomes a record for every `document_lines` lines. Raises ConfigurationError.
     """
     suffix, _ = split_suffixes(file.name)
-    if suffix in SPREADSHEET_SUFFIXES:
-        raise ConfigurationError(f"{file.name} is a spreadsheet, which is not supported; save it as CSV in UTF-8")
     if file.size_bytes < MAX_POINTER_BYTES:
         with suppress(OSError), file.open() as stored:  # The readers below report an unreadable file.
             if stored.read(len(LFS_POINTER)) == LFS_POINTER:
                 raise LfsPointerError(file.name)
-    if suffix in TABLE_SUFFIXES:
+    if suffix in ARROW_SUFFIXES:
         yield from _read_table(file, on_read)
         return
     with _open(file, on_read) as (stream, report):
-        records = _read_text(stream, file.name, document_lines)
-        for number, record in enumerate(records):
+        for number, record in enumerate(
+            _read_stream(stream, file.name, document_lines, KnownColumns(columns), on_note)
+        ):
             yield record
             if number % 64 == 0:
                 report()
@@ -118,6 +112,8 @@ def _open(file: RawFile, on_read: OnRead) -> Iterator[tuple[IO[bytes], Callable[
             if codec:
                 stream = io.BufferedReader(pyarrow.CompressedInputStream(stored, codec))
             yield stream, report
+    except DecodingError as error:
+        raise ConfigurationError(str(error)) from error
     except (OSError, pyarrow.ArrowException) as error:
         raise ConfigurationError(f"{file.name} cannot be read: {getattr(error, 'strerror', None) or error}") from error
     on_read(max(0, file.size_bytes - reported_bytes))
@@ -164,8 +160,6 @@ def _read_table(file: RawFile, on_read: OnRead) -> Iterator[Record]:
                 f"{file.name} needs a decoder that is not installed ({error});"
                 " remove its columns with images, audio or video"
             ) from error
-        except UnicodeDecodeError as error:
-            raise ConfigurationError(f"{file.name} is not UTF-8 text; save it with the encoding UTF-8") from error
         except (OSError, ValueError, TypeError, pyarrow.ArrowException) as error:
             cause = " ".join(str(error).replace(str(path), file.name).split())
             raise ConfigurationError(f"{file.name} cannot be read: {cause[:500]}") from error
@@ -175,24 +169,10 @@ def _read_table(file: RawFile, on_read: OnRead) -> Iterator[Record]:
 def _load_rows(path: Path) -> Iterator[dict[str, Any]]:
     import datasets  # This import takes seconds.
 
-    def load(kind: str, **options: Any) -> Any:
-        cache = str(path.parent / "cache")
-        builder = datasets.load_dataset_builder(kind, data_files=str(path), cache_dir=cache, **options)
-        return builder.as_streaming_dataset("train")
-
-    if path.suffix == ".parquet":
-        yield from load("parquet", batch_size=TABLE_BATCH_ROWS)
-    elif path.suffix == ".arrow":
-        yield from load("arrow")
-    else:
-        # Every cell is text: by default, "007" would become a number and "None" a missing value. The header is read as
-        # a row, because pandas would shift all columns if the first record had one cell too many.
-        options = {"sep": "\t" if path.suffix == ".tsv" else ",", "header": None, "na_filter": False}
-        positions = list(next(iter(load("csv", nrows=1, **options))))
-        features = datasets.Features({position: datasets.Value("string") for position in positions})
-        rows = iter(load("csv", names=positions, features=features, **options))
-        names = list(next(rows).values())
-        yield from (dict(zip(names, row.values(), strict=True)) for row in rows)
+    options = {"batch_size": TABLE_BATCH_ROWS} if path.suffix == ".parquet" else {}
+    cache = str(path.parent / "cache")
+    builder = datasets.load_dataset_builder(path.suffix[1:], data_files=str(path), cache_dir=cache, **options)
+    yield from builder.as_streaming_dataset("train")
 
 
 def _drop_nulls(value: Any) -> Any:
@@ -204,66 +184,34 @@ def _drop_nulls(value: Any) -> Any:
     return value
 
 
-def _read_text(stream: IO[bytes], name: str, document_lines: int) -> Iterator[Record]:
+def _read_stream(
+    stream: IO[bytes], name: str, document_lines: int, known: KnownColumns, on_note: OnNote
+) -> Iterator[Record]:
     suffix, _ = split_suffixes(name)
-    lines = _read_lines(stream, name)
+    if suffix == ".xlsx":
+        from .workbooks import read_workbook  # Its library takes long to import.
+
+        return read_rows(read_workbook(stream, name, known, on_note), known, on_note)
+    if suffix in WORKBOOK_SUFFIXES:
+        raise ConfigurationError(f"{name} is a kind of spreadsheet that is not supported; save it as .xlsx or CSV")
+    lines = decode_lines(stream, name, on_note, keeps_line_ends=suffix in USUAL_DELIMITERS)
+    if suffix in USUAL_DELIMITERS:
+        return read_rows(split_lines(lines, name, USUAL_DELIMITERS[suffix], known), known, on_note)
     head = list(itertools.islice(lines, document_lines))
     start = "".join(head).lstrip()
     lines = itertools.chain(head, lines)
-    is_json = suffix in JSON_SUFFIXES or _JSON_START.match(start)
-    if is_json and start.startswith("["):
-        yield from _read_json_array("".join(lines), name)
-    elif is_json:
-        yield from _read_json_lines(lines, name)
-    else:
-        for number in itertools.count(1, document_lines):
-            if not (document := "".join(itertools.islice(lines, document_lines))):
-                return
-            yield Record(f"{name} line {number}", {"text": document}, is_row=False)
+    if suffix in JSON_SUFFIXES or _JSON_START.match(start):
+        return read_json(lines, name, known, on_note)
+    first_cells = [cell.strip('"') for cell in re.split(r"[,;\t]", start.partition("\n")[0])]
+    if known.count_layout(known.respell(first_cells)) > 1:  # Excel's "Unicode Text" is such a file.
+        return read_rows(split_lines(lines, name, "\t", known), known, on_note)
+    if suffix != ".txt":
+        on_note(f"{name} is read as plain text, because its suffix names no other format")
+    return _read_documents(lines, name, document_lines)
 
 
-def _read_lines(stream: IO[bytes], name: str) -> Iterator[str]:
-    # A strict decoder fails for a whole buffer, and could not name the line.
-    for number, line in enumerate(io.TextIOWrapper(stream, encoding="utf-8-sig", errors="surrogateescape"), 1):
-        try:
-            line.encode()
-        except UnicodeEncodeError:
-            raise ConfigurationError(f"{name} line {number} is not UTF-8 text; convert the file first") from None
-        yield line
-
-
-def _read_json_lines(lines: Iterable[str], name: str) -> Iterator[Record]:
-    for number, line in enumerate(lines, 1):
-        if not line.strip():
-            continue
-        try:
-            value = json.loads(line)
-        except json.JSONDecodeError as error:
-            value = InvalidRecordError(
-                f"is not valid JSON: {error.msg} (column {error.pos + 1}); write each record as one object on one line,"
-                " with double quotes. In Python, use json.dumps(record) instead of str(record)"
-            )
-        yield Record(f"{name} line {number}", value)
-
-
-def _read_json_array(text: str, name: str) -> Iterator[Record]:
-    """Decode one element at a time to learn the line on which each starts."""
-    decoder = json.JSONDecoder()
-    line = 1
-    counted = 0
-    end = text.index("[") + 1
-    while (separator := _ARRAY_SEPARATOR.match(text, end)) and not text.startswith("]", start := separator.end()):
-        try:
-            value, end = decoder.raw_decode(text, start)
-        except json.JSONDecodeError as error:
-            raise ConfigurationError(
-                f"{name} line {error.lineno} is not valid JSON: {error.msg} (column {error.colno}); correct it"
-            ) from error
-        line = line + text.count("\n", counted, start)
-        counted = start
-        yield Record(f"{name} line {line}", value)
-    if text[end:].replace(",", "").strip() != "]":
-        raise ConfigurationError(
-            f"{name} has more content after the array that ends near line {line};"
-            " write one array, or one object per line"
-        )
+def _read_documents(lines: Iterator[str], name: str, document_lines: int) -> Iterator[Record]:
+    for number in itertools.count(1, document_lines):
+        if not (document := "".join(itertools.islice(lines, document_lines))):
+            return
+        yield Record(f"{name} line {number}", {"text": document}, is_row=False)

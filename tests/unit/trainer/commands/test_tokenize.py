@@ -146,7 +146,7 @@ def test_tables_that_the_datasets_library_wrote_keep_their_values(tmp_path: Path
     table.save_to_disk(tmp_path / "saved")
     for pattern in ("a.parquet", "saved/*.arrow"):
         (file,) = find_local_files(str(tmp_path / pattern))
-        assert [record.value for record in readers.read_records(file, 1, lambda _: None)] == rows
+        assert [record.value for record in readers.read_records(file, 1, lambda _: None, None, print)] == rows
 
 
 def test_invalid_records_are_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -262,10 +262,11 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
         ("a.jsonl", '{"text": "a"}\n{"prompt": "a", "completion": "b"}', "a.jsonl line 2 is a record; put"),
         ("a.jsonl.gz", "not compressed", "a.jsonl.gz cannot be read: "),
         ("a.parquet", "not a table", "a.parquet cannot be read: "),
-        ("a.csv", "text,id\na,1\nb,2,3", "a.csv cannot be read: "),
-        ("a.csv", "text,id\na,b,1\nc,2", "a.csv cannot be read: "),
-        ("a.csv", "text\n问题".encode("gbk"), "a.csv is not UTF-8 text"),
-        ("a.xlsx", b"PK\x03\x04\xff", "a.xlsx is a spreadsheet, which is not supported; save it as CSV"),
+        ("a.csv", "text,id\na,1\nb,2,3", "a.csv line 3 has 3 cells, but the header has 2"),
+        ("a.csv", "text,id\na,b,1\nc,2", "a.csv line 2 has 3 cells"),
+        ("a.csv", "text\nit\u2019s from an English Excel".encode("cp1252"), "a.csv line 2 is not UTF-8 text"),
+        ("a.xlsx", b"PK\x03\x04\xff", "a.xlsx cannot be read as a workbook"),
+        ("a.xls", b"\xd0\xcf", "a.xls is a kind of spreadsheet that is not supported; save it as .xlsx"),
         ("a.parquet", "version https://git-lfs.github.com/spec/v1\n", "a.parquet is only a Git LFS pointer"),
         ("a.txt", "", "a.txt has no records for training"),
         ("a.txt", b"fine\n\xff\xfe", "a.txt line 2 is not UTF-8 text"),
