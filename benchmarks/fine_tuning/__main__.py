@@ -19,7 +19,7 @@ from tests.support.processes.ranks import call, fork_server
 from .inputs import DEEPSEEK_V3, LLAMA, LONGEST_TOKENS, SHORTEST_TOKENS, write_conversations, write_model
 from .runs import DEFAULT_BATCH, RECORDS, STEPS, Task, Tuning, run_built_in, run_peer, tokenize_with_datasets
 
-PREPARED_RECORDS = 21_500
+PREPARED_RECORDS = 19_300
 """These take about 50 MB."""
 DEFAULT_TARGET = 2.0
 TUNED_TARGET = 1.2
