@@ -62,7 +62,9 @@ def describe_recipe(recipe: Recipe, result: TrainerResult) -> str:
     overhead = pause_seconds / (math.ceil(interval_seconds / step_seconds) * step_seconds)
     assert training.epochs is not None
     steps = training.epochs * math.ceil(EPOCH_RECORDS / len(result.lengths))
-    evaluation_seconds = (EVALUATIONS_PER_RUN + 1) * training.eval.batches * result.evaluation.compute_seconds(gpu)
+    evaluation_seconds = (
+        (EVALUATIONS_PER_RUN + 1) * training.eval.get_batches() * result.evaluation.compute_seconds(gpu)
+    )
     hours = (steps * step_seconds * (1 + overhead) + evaluation_seconds) / 3600
     return (
         f"| {recipe.name} | {result.estimated_bytes / GIB:.1f} | {result.allocated_bytes / GIB:.1f}"

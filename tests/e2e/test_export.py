@@ -27,7 +27,7 @@ training = Training.model_validate({{"steps": {STEPS}, "eval": {{"everySteps": 2
 model = transformers.AutoModelForCausalLM.from_pretrained("/models/tiny", dtype="auto").eval()
 files = LocalFiles(Path(training.data.path))
 split = TokenSplit([files], Split.HELD_OUT, training.get_sequence_length())
-samples = training.eval.batches * training.get_micro_batch_size() * {WORLD_SIZE}
+samples = training.eval.get_batches() * training.get_micro_batch_size() * {WORLD_SIZE}
 order = build_sample_order(split.sizes, training.seed, Mixture())
 tokens = torch.from_numpy(split.read([[order.sample(position)] for position in range(samples)], split.length))
 with torch.no_grad():

@@ -41,7 +41,7 @@ from ciuic.protocol.units import format_bytes
 from ciuic_api.plurals import format_count
 from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
 from ciuic_api.training.compatibility import build_compatibility_key
-from ciuic_api.training.defaults import OVERLONG_RECORDS
+from ciuic_api.training.defaults import OVERLONG_RECORDS, QUANTIZE
 from ciuic_api.training.memory_estimate import Estimate
 from ciuic_api.training.snapshot_layout import BUFFERS, estimate_shard_bytes
 from ciuic_api.training.spec import RankWeightsMode, Training
@@ -64,6 +64,7 @@ from ciuic_trainer.data.epochs import (
     describe_short_run,
 )
 from ciuic_trainer.data.packing import Packer
+from ciuic_trainer.data.records import describe_overlong_records
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.data.sources import compute_data_digest, require_compatible_sources
 from ciuic_trainer.engine.digest import reduce_digests
@@ -142,10 +143,10 @@ class Trainer:
         self.device = open_device(env, deterministic=training.deterministic)
         join_process_group(env, self.device)
         self.spec = training
-        if training.is_quantized:
-            require_quantization(self.device)
         restored = read_run_metadata(env, env.restore) if env.restore else None
         training = self._setup_pretrained(training, restored)
+        if training.is_quantized:
+            require_quantization(self.device)
         training = self._open_data(training, restored)
         if error := training.find_checkpoint_error(uploads=env.stores_checkpoints):
             raise ConfigurationError(error)
@@ -263,7 +264,7 @@ class Trainer:
         with progress.phase(Phase.DATA):
             self.pretrained = RankModelReader(self.env).open(training.model, restored)
             self.log.detail(f"model: {self.pretrained.describe()}")
-            return resolve_model(training, self.pretrained)
+            return resolve_model(training, self.pretrained, restored)
 
     def _open_data(self, unresolved: Training, restored: RunMetadata | None) -> Training:
         """Open or tokenize the datasets.
@@ -319,9 +320,9 @@ class Trainer:
             TokenSplit,
             sources=self.sources,
             length=training.get_sequence_length(),
-            overlong=training.get_overlong_records(),
+            overlong=training.data.overlong_records,
         )
-        self.samples = index_split(split=Split.TRAIN)
+        self.samples = self.data.index_samples(training)
         if self.validation is None:
             self.held_out = index_split(split=Split.HELD_OUT, required=training.eval.is_enabled)
         else:
@@ -331,7 +332,9 @@ class Trainer:
                 self.log.info(
                     "data: eval.path replaces the held-out records, which are not used; see data.heldOutEvery"
                 )
-            for description in (*self.validation.skipped_records, *self.validation.unused_columns):
+            overlong = describe_overlong_records(self.held_out.records, self.held_out.length)
+            descriptions = (*self.validation.skipped_records, *self.validation.unused_columns, overlong)
+            for description in filter(None, descriptions):
                 self.log.info(f"validation data: {description}")
         if self.env.rank == 0:
             if self.env.restore is None:
@@ -463,8 +466,9 @@ class Trainer:
             frozen_digest=self.frozen_digest,
             prompt_format=self.training.data.prompt_format,
             export_claim=self.export.claim,
-            # The samples depend on this policy, so the run keeps it even if the job has written it.
-            defaults=self.defaults | {OVERLONG_RECORDS: str(self.training.get_overlong_records())},
+            # The samples and the model depend on these, so the run keeps them even if the job has written them.
+            defaults=self.defaults
+            | {OVERLONG_RECORDS: self.training.data.overlong_records, QUANTIZE: self.training.is_quantized},
         )
         self.checkpoints: CheckpointManager = CheckpointManager(
             self.env,

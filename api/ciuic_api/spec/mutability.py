@@ -6,7 +6,7 @@ from pydantic.alias_generators import to_camel
 
 from ciuic_api.schema import cel
 from ciuic_api.training.defaults import FORMER_DEFAULTS
-from ciuic_api.training.spec import HUB_FIELDS, IMMUTABLE_FIELDS, RAW_DATA_FIELDS, Training
+from ciuic_api.training.spec import HUB_FIELDS, IMMUTABLE_FIELDS, RAW_DATA_FIELDS, Lora, Training
 
 _STATE = "oldSelf.?status.?state.orValue('')"
 _HAS_NO_CHECKPOINT = " && ".join(
@@ -45,6 +45,8 @@ def _build_rule(dotted: str, window: _Window, is_unchanged: str = "") -> dict[st
 
 def _compare_field(dotted: str) -> str:
     """Compare a field from the root, which also catches adding or removing it."""
+    if dotted == "training.lora":
+        return _compare_lora()
     names = dotted.split(".")
     present = {}
     for side in ("self", "oldSelf"):
@@ -54,10 +56,19 @@ def _compare_field(dotted: str) -> str:
         f"{present['self']} == {present['oldSelf']}"
         f" && (!{present['self']} || self.spec.{dotted} == oldSelf.spec.{dotted})"
     )
-    if former := FORMER_DEFAULTS.get(dotted.removeprefix("training.")):  # The API server has stored it in older jobs.
-        has_former = (f"(!{present[side]} || {side}.spec.{dotted} == '{former}')" for side in present)
+    former = FORMER_DEFAULTS.get(dotted.removeprefix("training."))
+    if former is not None:  # The API server has stored it in older jobs.
+        literal = f"'{former}'" if isinstance(former, str) else str(former).lower()
+        has_former = (f"(!{present[side]} || {side}.spec.{dotted} == {literal})" for side in present)
         return f"({is_equal} || {' && '.join(has_former)})"
     return is_equal
+
+
+def _compare_lora() -> str:
+    """Compare `training.lora` field by field, because the API server has stored `quantize: false` in older jobs."""
+    is_present = " == ".join(f"{side}.spec.?training.?lora.hasValue()" for side in ("self", "oldSelf"))
+    fields = (f"({_compare_field(f'training.lora.{to_camel(name)}')})" for name in Lora.model_fields)
+    return " && ".join((is_present, *fields))
 
 
 def _compare_data_paths() -> str:

@@ -7,7 +7,7 @@ from typing import Any
 
 from .accumulation import AccumulationMode
 from .deepspeed_config import Precision, SchedulerType, Settings
-from .defaults import BATCH_SIZE, SOURCE_WEIGHT, Defaults
+from .defaults import BATCH_SIZE, QUANTIZE, SOURCE_WEIGHT, Defaults
 from .learning_rate import Schedule
 
 _CLOSEST_SCHEDULES = {
@@ -55,8 +55,10 @@ def resolve_fields(fields: Fields, settings: Settings, world_size: int, defaults
         batch_size = defaults[BATCH_SIZE]
         _split_batch(fields, -(-batch_size // world_size), defaults["microBatchSize"])
     for path, value in defaults.items():
-        if path not in (BATCH_SIZE, SOURCE_WEIGHT) and fields.get(_ALTERNATIVES.get(path, path)) is None:
+        if path not in (BATCH_SIZE, QUANTIZE, SOURCE_WEIGHT) and fields.get(_ALTERNATIVES.get(path, path)) is None:
             fields.fill(path, value)
+    if fields.get("eval.path") is not None and fields.get("eval.batches") is None:
+        fields.fill("eval.full", value=True)
     return batch_size
 
 

@@ -26,6 +26,13 @@ BATCH_SIZE = "batchSize"
 SOURCE_WEIGHT = "sourceWeight"
 """The weight of each source of records if the job gives no weights. With None, an epoch has each record once."""
 OVERLONG_RECORDS = "data.overlongRecords"
+"""With None, a long conversation is skipped and a long text is split."""
+MAX_OVERLONG_PERCENT = 5
+"""If the job names no policy, a new run does not start with a larger share of overlong conversations."""
+QUANTIZE = "lora.quantize"
+"""With None, a continued adapter keeps its quantization, and a new one has none."""
+EVALUATION_BATCHES = 4
+"""This applies if the table has no number of batches, and the job has no `eval.path` to read whole."""
 ACTIVATION_CHECKPOINTING = "activationCheckpointing"
 """With None, each start decides by the free memory."""
 MIN_BATCH_SIZE = 4
@@ -54,14 +61,20 @@ _TABLE: dict[str, tuple[Any, ...]] = {
     "adam.epsilon":             (1e-8,        1e-8,        1e-8,     1e-8),
     "gradientClipping":         (1.0,         1.0,         1.0,      1.0),
     "eval.everySteps":          (20,          20,          None,     None),
+    "eval.batches":             (4,           4,           None,     None),
     "guards.spikeSigma":        (SPIKE_SIGMA, SPIKE_SIGMA, 0.0,      0.0),
 }
 # fmt: on
-_FOR_ALL_KINDS: Defaults = {ACTIVATION_CHECKPOINTING: None, OVERLONG_RECORDS: "Truncate", SOURCE_WEIGHT: None}
+_FOR_ALL_KINDS: Defaults = {ACTIVATION_CHECKPOINTING: None, OVERLONG_RECORDS: None, QUANTIZE: None, SOURCE_WEIGHT: None}
 DEFAULTS = {
     kind: {path: row[column] for path, row in _TABLE.items()} | _FOR_ALL_KINDS for column, kind in enumerate(Kind)
 }
-FORMER_DEFAULTS: Defaults = {ACTIVATION_CHECKPOINTING: "Always", OVERLONG_RECORDS: "Truncate"}
+FORMER_DEFAULTS: Defaults = {
+    ACTIVATION_CHECKPOINTING: "Always",
+    OVERLONG_RECORDS: "Truncate",
+    QUANTIZE: False,
+    "eval.batches": 4,
+}
 """The value that a field had before it joined the table. Stored runs depend on it, so it never changes."""
 
 

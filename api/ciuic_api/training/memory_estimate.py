@@ -490,7 +490,7 @@ def find_memory_warning(training: Training, world_size: int, budget: MemoryBudge
 def _regroup_batches(training: Training, micro_steps: int) -> Training:
     """Regroup the samples of each step and evaluation batch into `micro_steps` micro-batches, keeping the totals
     unchanged."""
-    evaluation = training.eval.model_copy(update={"batches": training.eval.batches * micro_steps})
+    evaluation = training.eval.model_copy(update={"batches": training.eval.get_batches() * micro_steps})
     accumulation = training.accumulation.model_copy(update={"steps": micro_steps})
     changed = {"micro_batch_size": training.get_micro_steps() // micro_steps, "accumulation": accumulation}
     return training.model_copy(update={**changed, "eval": evaluation})

@@ -11,7 +11,7 @@ from ciuic_api.schema import Quantity, Schema, bounded, cel, checked, directory_
 from .accumulation import DEFAULT_BY_STEP_ACCUMULATION, Accumulation, AccumulationMode
 from .deepspeed_config import DeepSpeed, ParsedConfig, Precision, Settings, ZeroOptimization
 from .deepspeed_overrides import Fields, resolve_fields
-from .defaults import DEFAULTS, EVALUATIONS_PER_RUN, OVERLONG_RECORDS, Defaults, Kind
+from .defaults import DEFAULTS, EVALUATION_BATCHES, EVALUATIONS_PER_RUN, Defaults, Kind
 from .learning_rate import LearningRate, compute_learning_rate
 from .model import AUX_LOSS_COEFFICIENTS, HUB_ID_PATTERN, MODELSCOPE_SCHEME, Model, Preset
 
@@ -208,9 +208,10 @@ class Data(Schema):
     """One in this many raw records is held out for evaluation. With 0, all records are used for training, and there is
     no evaluation."""
     overlong_records: OverlongRecords | None = None
-    """The policy for a record with more tokens than `sequenceLength`. `Truncate`, the default, keeps the beginning of a
-    conversation, and splits a text into several records. `Skip` leaves the record out. The job reports how many lose
-    tokens."""
+    """The policy for a record with more tokens than `sequenceLength`. If omitted, a text is split into several records
+    and a conversation is skipped, but a new run does not start if it would skip more than 5% of them. `Skip` leaves out
+    any number of conversations, and also texts. `Truncate` keeps the beginning of a conversation, even if that cuts its
+    answer, and splits a text. The job reports how many records lose tokens."""
 
     def overrides_tokenizer(self) -> bool:
         """Return whether the data is not encoded with the pretrained model's own tokenizer and chat template."""
@@ -244,7 +245,7 @@ class Evaluation(Schema):
             "training.eval.everySteps has no effect when everyEpochs is set; remove one of them",
         ),
         cel(
-            "!has(self.full) || !self.full || self.batches == 4",
+            "!has(self.full) || !self.full || !has(self.batches) || self.batches == 4",
             "training.eval.batches has no effect when full is true; remove one of them",
         ),
         cel(
@@ -266,16 +267,21 @@ class Evaluation(Schema):
     every_epochs: Annotated[float | None, bounded(0.001, 10**6)] = None
     """The number of epochs between evaluations, which may be a fraction. It is an alternative to everySteps."""
     full: bool | None = None
-    """If true, each evaluation uses every held-out or validation sample once, instead of a number of batches."""
+    """If true, each evaluation uses every held-out or validation sample once, instead of a number of batches. That is
+    the default in a fine-tune that has `path` and no `batches`."""
     save_best: bool | None = None
     """If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best one is kept. It is skipped
     if an earlier upload is still running. Defaults to false, unless the best checkpoint is exported."""
     every_steps: Annotated[int | None, bounded(0, 10**9)] = None
     """The number of optimizer steps between evaluations. 0 disables evaluation. By default, a pretrained model is
     evaluated about ten times, and any other every 20 steps."""
-    batches: Annotated[int, bounded(1, 10**6)] = 4
-    """The number of batches per evaluation. A batch has microBatchSize samples per rank, or accumulation.steps samples
-    if microBatchSize is `Auto`. For conversations and prompts, it has as many records as an optimizer step."""
+    batches: Annotated[int | None, bounded(1, 10**6)] = None
+    """The number of batches per evaluation. Defaults to 4, but see `full`. A batch has microBatchSize samples per rank,
+    or accumulation.steps samples if microBatchSize is `Auto`. For conversations and prompts, it has as many records as
+    an optimizer step."""
+
+    def get_batches(self) -> int:
+        return self.batches or EVALUATION_BATCHES
 
     @property
     def is_enabled(self) -> bool:
@@ -414,10 +420,10 @@ class Lora(Schema):
     target_modules: Annotated[Patterns | None, Field(min_length=1)] = None
     """The linear layers that get an adapter, such as `q_proj` or `self_attn`, in the same format as `training.freeze`.
     Defaults to all linear layers of the decoder layers. Routers and routed experts never get one."""
-    quantize: bool = False
+    quantize: bool | None = None
     """If true, the frozen linear layers of the decoder layers are held in 4 bits (QLoRA), in the NF4 format of
     bitsandbytes. They then take a quarter of the memory, and each rank holds all of them. Routed experts are not
-    quantized."""
+    quantized. Defaults to false, or to the value with which the built-in trainer has trained a continued adapter."""
 
     def get_rank(self) -> int:
         return self.rank or DEFAULT_LORA_RANK
@@ -482,7 +488,7 @@ _HAS_REAL_MODEL = (
 )
 _HAS_AUTO_BATCH = "(has(self.microBatchSize) && self.microBatchSize == 'Auto')"
 _EXPORTS_ADAPTER = "(has(self.export) && has(self.export.format) && self.export.format == 'Adapter')"
-_IS_QUANTIZED = "(has(self.lora) && self.lora.quantize)"
+_IS_QUANTIZED = "(has(self.lora) && has(self.lora.quantize) && self.lora.quantize)"
 _EMPTY_DEEPSPEED_CONFIG = ParsedConfig(Settings())
 
 
@@ -719,7 +725,7 @@ class Training(Schema):
 
     @property
     def is_quantized(self) -> bool:
-        return self.lora is not None and self.lora.quantize
+        return self.lora is not None and bool(self.lora.quantize)
 
     def get_steps(self) -> int:
         """Return the total number of optimizer steps.
@@ -787,10 +793,6 @@ class Training(Schema):
         if self.sequence_length == "Auto":
             return MIN_AUTO_SEQUENCE_LENGTH
         return self.sequence_length or int(self.get_defaults()["sequenceLength"])
-
-    def get_overlong_records(self) -> OverlongRecords:
-        """Return the policy for overlong records, or that of a new run if the settings have not been resolved yet."""
-        return self.data.overlong_records or OverlongRecords(self.get_defaults()[OVERLONG_RECORDS])
 
     def count_trainable_parameters(self, parameters: int) -> int:
         """Return the number of trained parameters, or an overestimate, for a model that has `parameters` in total."""

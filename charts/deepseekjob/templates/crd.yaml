@@ -229,9 +229,9 @@ spec:
                 - message: training.export.format Adapter needs training.lora; add that, or remove the format
                   rule: has(self.lora) || !(has(self.export) && has(self.export.format) && self.export.format == 'Adapter')
                 - message: training.lora.quantize cannot be combined with precision fp8; remove one of them
-                  rule: '!(has(self.lora) && self.lora.quantize) || self.precision != ''fp8'''
+                  rule: '!(has(self.lora) && has(self.lora.quantize) && self.lora.quantize) || self.precision != ''fp8'''
                 - message: training.lora.quantize cannot be combined with expertParallel; remove one of them
-                  rule: '!(has(self.lora) && self.lora.quantize) || self.expertParallel == 1'
+                  rule: '!(has(self.lora) && has(self.lora.quantize) && self.lora.quantize) || self.expertParallel == 1'
                 - message: training.epochs needs a known number of samples per step; set steps instead, or remove accumulation.mode
                   rule: has(self.steps) || self.accumulation.mode != 'Dynamic'
                 - message: training.rankWeights requires a microBatchSize above 1, because each rank gets at least one sample;
@@ -413,8 +413,8 @@ spec:
                         type: boolean
                         description: If true, the frozen linear layers of the decoder layers are held in 4 bits (QLoRA), in
                           the NF4 format of bitsandbytes. They then take a quarter of the memory, and each rank holds all
-                          of them. Routed experts are not quantized.
-                        default: false
+                          of them. Routed experts are not quantized. Defaults to false, or to the value with which the built-in
+                          trainer has trained a continued adapter.
                   freeze:
                     type: array
                     description: The parts of the pretrained model that are not trained, such as `embed_tokens`, `layers.0`
@@ -681,9 +681,11 @@ spec:
                         maximum: 1000000000
                       overlongRecords:
                         type: string
-                        description: The policy for a record with more tokens than `sequenceLength`. `Truncate`, the default,
-                          keeps the beginning of a conversation, and splits a text into several records. `Skip` leaves the
-                          record out. The job reports how many lose tokens.
+                        description: The policy for a record with more tokens than `sequenceLength`. If omitted, a text is
+                          split into several records and a conversation is skipped, but a new run does not start if it would
+                          skip more than 5% of them. `Skip` leaves out any number of conversations, and also texts. `Truncate`
+                          keeps the beginning of a conversation, even if that cuts its answer, and splits a text. The job
+                          reports how many records lose tokens.
                         enum:
                         - Truncate
                         - Skip
@@ -1120,13 +1122,12 @@ spec:
                   eval:
                     type: object
                     description: Configures periodic evaluation of the loss on held-out data.
-                    default:
-                      batches: 4
+                    default: {}
                     x-kubernetes-validations:
                     - message: training.eval.everySteps has no effect when everyEpochs is set; remove one of them
                       rule: '!has(self.everyEpochs) || !has(self.everySteps)'
                     - message: training.eval.batches has no effect when full is true; remove one of them
-                      rule: '!has(self.full) || !self.full || self.batches == 4'
+                      rule: '!has(self.full) || !self.full || !has(self.batches) || self.batches == 4'
                     - message: training.eval.everySteps 0 turns evaluation off, so its other fields have no effect; remove
                         them
                       rule: '!has(self.everySteps) || self.everySteps > 0 || !(has(self.path) || has(self.full) || has(self.saveBest))'
@@ -1163,7 +1164,7 @@ spec:
                       full:
                         type: boolean
                         description: If true, each evaluation uses every held-out or validation sample once, instead of a
-                          number of batches.
+                          number of batches. That is the default in a fine-tune that has `path` and no `batches`.
                       saveBest:
                         type: boolean
                         description: If true, a checkpoint is uploaded whenever the evaluation loss improves, and the best
@@ -1177,10 +1178,9 @@ spec:
                         maximum: 1000000000
                       batches:
                         type: integer
-                        description: The number of batches per evaluation. A batch has microBatchSize samples per rank, or
-                          accumulation.steps samples if microBatchSize is `Auto`. For conversations and prompts, it has as
-                          many records as an optimizer step.
-                        default: 4
+                        description: The number of batches per evaluation. Defaults to 4, but see `full`. A batch has microBatchSize
+                          samples per rank, or accumulation.steps samples if microBatchSize is `Auto`. For conversations and
+                          prompts, it has as many records as an optimizer step.
                         minimum: 1
                         maximum: 1000000
                   snapshots:
@@ -3076,9 +3076,25 @@ spec:
             apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence length
             and seed'
           fieldPath: .spec
-        - rule: ((has(self.spec.training) && has(self.spec.training.lora)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.lora))
-            && (!(has(self.spec.training) && has(self.spec.training.lora)) || self.spec.training.lora == oldSelf.spec.training.lora))
-            || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+        - rule: (self.spec.?training.?lora.hasValue() == oldSelf.spec.?training.?lora.hasValue() && ((has(self.spec.training)
+            && has(self.spec.training.lora) && has(self.spec.training.lora.rank)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.lora)
+            && has(oldSelf.spec.training.lora.rank)) && (!(has(self.spec.training) && has(self.spec.training.lora) && has(self.spec.training.lora.rank))
+            || self.spec.training.lora.rank == oldSelf.spec.training.lora.rank)) && ((has(self.spec.training) && has(self.spec.training.lora)
+            && has(self.spec.training.lora.alpha)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.lora) && has(oldSelf.spec.training.lora.alpha))
+            && (!(has(self.spec.training) && has(self.spec.training.lora) && has(self.spec.training.lora.alpha)) || self.spec.training.lora.alpha
+            == oldSelf.spec.training.lora.alpha)) && ((has(self.spec.training) && has(self.spec.training.lora) && has(self.spec.training.lora.dropout))
+            == (has(oldSelf.spec.training) && has(oldSelf.spec.training.lora) && has(oldSelf.spec.training.lora.dropout))
+            && (!(has(self.spec.training) && has(self.spec.training.lora) && has(self.spec.training.lora.dropout)) || self.spec.training.lora.dropout
+            == oldSelf.spec.training.lora.dropout)) && ((has(self.spec.training) && has(self.spec.training.lora) && has(self.spec.training.lora.targetModules))
+            == (has(oldSelf.spec.training) && has(oldSelf.spec.training.lora) && has(oldSelf.spec.training.lora.targetModules))
+            && (!(has(self.spec.training) && has(self.spec.training.lora) && has(self.spec.training.lora.targetModules)) ||
+            self.spec.training.lora.targetModules == oldSelf.spec.training.lora.targetModules)) && (((has(self.spec.training)
+            && has(self.spec.training.lora) && has(self.spec.training.lora.quantize)) == (has(oldSelf.spec.training) && has(oldSelf.spec.training.lora)
+            && has(oldSelf.spec.training.lora.quantize)) && (!(has(self.spec.training) && has(self.spec.training.lora) &&
+            has(self.spec.training.lora.quantize)) || self.spec.training.lora.quantize == oldSelf.spec.training.lora.quantize)
+            || (!(has(self.spec.training) && has(self.spec.training.lora) && has(self.spec.training.lora.quantize)) || self.spec.training.lora.quantize
+            == false) && (!(has(oldSelf.spec.training) && has(oldSelf.spec.training.lora) && has(oldSelf.spec.training.lora.quantize))
+            || oldSelf.spec.training.lora.quantize == false)))) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
             && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
           message: 'training.lora cannot be changed after the job has saved a checkpoint or completed; delete the job and
             apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence length

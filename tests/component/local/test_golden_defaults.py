@@ -1,26 +1,19 @@
-"""Continues stored fine-tunes with a copy of the product in which a default has changed."""
-
-import shutil
+"""Continues stored fine-tunes that were started with other defaults than those of a new run."""
 
 import pytest
 
-from tests.support import ROOT
 from tests.support.golden_runs import select_runs
 from tests.support.local_runs import call
 
 
 @pytest.mark.parametrize("run", select_runs("finetune"), ids=str)
 def test_stored_run_keeps_its_policy_for_overlong_records(tmp_path, run):
-    package = shutil.copytree(ROOT / "api/ciuic_api", tmp_path / "changed/ciuic_api")
-    with (package / "training/defaults.py").open("a") as file:
-        file.write('for table in DEFAULTS.values():\n    table[OVERLONG_RECORDS] = "Skip"\n')
-    env = {"PYTHONPATH": str(package.parent)}
     project = run.unpack(tmp_path)
 
     # The last step is the next one, because only the start is of interest.
-    continued = call(project, *run.command, "--resume", run.name, "--set", f"steps={run.saved_step + 1}", env=env)
+    continued = call(project, *run.command, "--resume", run.name, "--set", f"steps={run.saved_step + 1}")
     assert continued.returncode == 0, continued.stdout
     assert "(1 truncated, 0 skipped)" in continued.stdout
     assert f"step {run.saved_step + 1}/" in continued.stdout and "step 1/" not in continued.stdout
     if run.commit == "b5948e6b":
-        assert "(0 truncated, 1 skipped)" in call(project, *run.command, "--epochs=1", "--dry-run", env=env).stdout
+        assert "(0 truncated, 1 skipped)" in call(project, *run.command, "--epochs=1", "--dry-run").stdout

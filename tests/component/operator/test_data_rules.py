@@ -71,3 +71,18 @@ def test_only_weights_can_change_after_a_checkpoint(api: ApiServer) -> None:
     assert "training.data.overlongRecords cannot be changed" in changed(WEB, CODE, overlongRecords="Skip")
     assert changed(WEB, CODE, overlongRecords="Truncate") == "", "an earlier CRD has stored this value unasked"
     api.kubectl("delete", "dsj", "data-rules")
+
+
+def test_stored_default_of_quantize_may_be_left_out_after_a_checkpoint(api: ApiServer) -> None:
+    def apply(lora: Json | None, *options: str) -> str:
+        body = job({"model": {"pretrained": "org/model"}, "data": {"path": "/data"}, "lora": lora})
+        return api.run("apply", *options, "-f", "-", stdin=body).stderr
+
+    assert apply({"rank": 8, "quantize": False}) == ""
+    api.write(
+        "PATCH", f"{get_jobs_path('default')}/data-rules/status", {"status": {"checkpoints": {"lastCommitted": SAVED}}}
+    )
+    assert apply({"rank": 8}, "--dry-run=server") == ""
+    for lora in ({"rank": 8, "quantize": True}, {"rank": 4}, {"rank": 8, "targetModules": ["q_proj"]}, {}, None):
+        assert "training.lora cannot be changed" in apply(lora, "--dry-run=server")
+    api.kubectl("delete", "dsj", "data-rules")

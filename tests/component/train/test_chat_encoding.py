@@ -146,7 +146,11 @@ def test_answers_without_reasoning_are_each_learned_once_in_one_sample(
         ("deepseek_r1_distill", {}, ["1 of 3 answers have no reasoning", "1 of 1 conversations are split"]),
         ("qwen3", {}, ["1 of 3 answers have no reasoning", "1 of 1 conversations are split"]),
         ("qwen2_5", {}, []),
-        ("qwen3", {"enable_thinking": False}, []),
+        ("deepseekv3_v2", {}, ["1 of 3 answers have no reasoning", "1 of 1 conversations are split"]),
+        # The last answer follows a closed block, but the earlier ones follow the prompt of the thinking mode.
+        ("qwen3", {"enable_thinking": False}, ["2 of 3 answers have no reasoning"]),
+        ("deepseekv3_v5", {"thinking": False}, []),
+        ("deepseekv3_v4", {}, []),
     ],
 )
 def test_missing_reasoning_and_repeated_tokens_are_reported(
@@ -322,3 +326,13 @@ def test_answer_is_decoded_in_whole_characters(tmp_path: Path) -> None:
     answer = "Rye.\nOats.\n\n燕麦。"
     pieces = map(Encoder.load(directory).start_decoding(), AutoTokenizer.from_pretrained(directory).encode(answer)[1:])
     assert list(filter(None, pieces)) == list(answer)
+
+
+@pytest.mark.parametrize("name", ["deepseek_r1_distill", "deepseekv3_v2", "deepseekv3_v5"])
+def test_refusal_of_tools_names_templates_that_render_them(tmp_path: Path, name: str) -> None:
+    record = {"messages": [ASK, CALL, RESULT, REPLY], "tools": [{"name": "add", "description": "ADDS"}]}
+    write_tokenizer(tmp_path, read_published_template(name))
+    with pytest.raises(InvalidRecordError, match=r"DeepSeek-V4\.1-Flash .* Qwen/Qwen3-8B"):
+        show(tmp_path, record)
+    for named in ("deepseekv4_1_flash", "qwen3"):
+        assert "ADDS" in show(tmp_path, record, chat_template=read_published_template(named))

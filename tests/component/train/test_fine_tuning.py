@@ -24,6 +24,7 @@ from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.defaults import DEFAULTS, Kind
 from ciuic_api.training.spec import Training
 from ciuic_api.wire.agent_config import CACHE_ENV, StoreConfig
+from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from ciuic_trainer.commands.export import main as export_checkpoint
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from ciuic_trainer.errors import ConfigurationError
@@ -157,31 +158,49 @@ def test_sources_without_weights_give_each_record_once_and_leave_out_the_validat
         attempt = running.start(1)
         assert attempt.wait() == (0,), attempt.outputs()
     losses = list(attempt.losses().values())
-    assert len(set(losses)) == len(losses) == 10
-    (warning,) = attempt.records("warning")
-    assert "also trained on test.jsonl" in warning["message"] and attempt.records("eval")
+    assert len(set(losses)) == len(losses) == 9
+    assert f"left out as test or validation data: {tmp_path}/data/test.jsonl." in attempt.output(0)
+    assert attempt.records("eval") and not attempt.records("warning")
 
 
-def test_run_keeps_the_files_that_it_has_started_with(context, tmp_path):
+def train_on_all_files() -> None:
+    from ciuic_trainer.preparation import job_data
+
+    job_data.find_evaluation_files = lambda directory, names: []
+
+
+@pytest.mark.parametrize("name", ["b.jsonl", "test.jsonl"])
+def test_run_keeps_the_files_that_it_has_started_with(context, tmp_path, name):
     call(context, write_model, tmp_path / "model")
     (tmp_path / "data").mkdir()
     lines = LINES.splitlines()
     (tmp_path / "data/a.jsonl").write_text("\n".join(lines[:8]))
-    (tmp_path / "data/b.jsonl").write_text("\n".join(lines[8:12]))
+    (tmp_path / "data" / name).write_text("\n".join(lines[8:12]))
     data = {"path": str(tmp_path / "data"), "chatTemplate": TEMPLATE, "heldOutEvery": 0}
     fields = {"steps": 4, "model": {"pretrained": str(tmp_path / "model")}, "data": data}
     store = StoreConfig(bucket="", prefix="run", directory=str(tmp_path))
     with job(context, tmp_path / "job", fields, memory_every=2) as running:
-        first = start(running, 1, store)
+        first = start(running, 1, store, patch=train_on_all_files)
         assert first.wait() == (0, 0), first.outputs()
         shards = read_shards(running, CheckpointId(2, 1))
-    edited = fields | {"eval": {"path": str(tmp_path / "data/b.jsonl")}}
+    edited = fields | {"eval": {"path": str(tmp_path / "data/b.jsonl")}} if name == "b.jsonl" else fields
     with job(context, tmp_path / "edited", edited) as running:
         install_shards(running, CheckpointId(2, 1), shards)
         resumed = start(running, 2, store, restore=CheckpointId(2, 1))
         assert resumed.wait() == (0, 0), resumed.outputs()
     assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}
-    assert "also trained on training.eval.path" in resumed.output(0)
+    assert f"also trained on {tmp_path}/data/{name}" in resumed.output(0)
+
+
+def test_new_run_does_not_start_with_many_overlong_conversations(context, tmp_path):
+    call(context, write_model, tmp_path / "model")
+    (tmp_path / "chat.jsonl").write_text(json.dumps({"messages": make_messages("q", "a" * 200)}))
+    data = {"path": str(tmp_path / "chat.jsonl"), "chatTemplate": TEMPLATE}
+    fields = {"model": {"pretrained": str(tmp_path / "model")}, "data": data, "sequenceLength": 128}
+    with job(context, tmp_path / "job", fields, world_size=1) as running:
+        attempt = running.start(1)
+        assert attempt.wait() == (CONFIGURATION_EXIT_CODE,), attempt.outputs()
+    assert "1 of 1 conversations are longer" in attempt.output(0) and "Set it to 223 " in attempt.output(0)
 
 
 def tie_stop_token(directory: Path, others: int) -> None:

@@ -11,7 +11,9 @@ from safetensors.numpy import load_file
 
 from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.defaults import FORMER_DEFAULTS
 from ciuic_api.training.spec import Training
+from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.commands.export import main as export_checkpoint
 from tests.component.train.jobs import commit_snapshot
 from tests.component.train.lora_settings import LORA, STEPS, describe_training, write_model
@@ -102,6 +104,50 @@ def test_adapter_that_peft_wrote_is_continued(
     call(context, export_checkpoint, [str(tmp_path / "run"), str(tmp_path / "merged")])
     error, change = call(context, compare_exports, model, tmp_path / "second", tmp_path / "merged")
     assert error < 1e-5 < 0.05 < change
+
+
+def test_continued_adapter_keeps_its_quantization(
+    context: ForkServerContext, model: Path, data: Path, tmp_path: Path
+) -> None:
+    call(context, save_peft_adapter, model, tmp_path / "first", {})
+    (tmp_path / "first/ciuic_export.json").write_text('{"quantize": true}')
+    fields = describe_training(tmp_path / "first", data, lora={})
+    with job(context, tmp_path / "job", fields, memory_every=2) as running:
+        first = run(running)
+        commit_snapshot(running, CheckpointId(STEPS, 1), tmp_path / "run")
+        (tmp_path / "first/ciuic_export.json").unlink()  # From now on, the checkpoint decides.
+        resumed = run(running, 2, MIDDLE)
+    expected, _ = call(context, train_with_peft, running.resolved.with_lora(quantize=True))
+    assert list(first.losses().values()) == pytest.approx(expected, abs=1e-5)
+    assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}
+    call(context, export_checkpoint, [str(tmp_path / "run"), str(tmp_path / "second"), "--adapter"])
+    assert json.loads((tmp_path / "second/ciuic_export.json").read_text())["quantize"]
+
+
+def resolve_quantization(model: Path, directory: Path, changes: dict[str, Any], is_stored: bool) -> bool | str:
+    from ciuic_trainer.errors import ConfigurationError
+    from ciuic_trainer.pretrained.source import ModelReader, resolve_model
+
+    save_peft_adapter(model, directory / "adapter", {})
+    (directory / "adapter/ciuic_export.json").write_text('{"quantize": true}')
+    training = Training.model_validate(describe_training(directory / "adapter", directory, **{"lora": {}} | changes))
+    pretrained = ModelReader(directory, lambda url: pytest.fail(url)).open(training.model)
+    saved = RunMetadata(
+        compatibility_key="", data_digest="", sequence_length=8, data_paths=(), defaults=FORMER_DEFAULTS
+    )
+    try:
+        return resolve_model(training, pretrained, saved if is_stored else None).is_quantized
+    except ConfigurationError as error:
+        return str(error)
+
+
+def test_job_or_stored_run_can_continue_a_quantized_adapter_without_quantization(
+    context: ForkServerContext, model: Path, tmp_path: Path
+) -> None:
+    assert call(context, resolve_quantization, model, tmp_path, {"lora": {"quantize": False}}, False) is False
+    assert call(context, resolve_quantization, model, tmp_path, {}, True) is False
+    refusal = call(context, resolve_quantization, model, tmp_path, {"precision": "fp8"}, False)
+    assert "cannot be combined with FP8" in str(refusal)
 
 
 def find_error(model: Path, directory: Path, options: dict[str, Any], changes: dict[str, Any]) -> str:

@@ -109,7 +109,7 @@ def _require_compatible(saved: RunMetadata, current: RunMetadata) -> None:
         ("the sequence length", saved.sequence_length, current.sequence_length),
     ):
         if not problem and old != new:
-            problem = f"{name} is {old} in the checkpoint and {new} in this job"
+            problem = f"{name} is {old or 'not set'} in the checkpoint and {new or 'not set'} in this job"
     if saved.data_digest != current.data_digest:
         problem += (
             ", so the records, the tokenizer or a field of training.data have changed, or an earlier version has"

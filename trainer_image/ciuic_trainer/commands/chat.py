@@ -6,7 +6,6 @@ conversation of its own, and standard output then has only the answers.
 """
 
 import argparse
-import json
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -20,7 +19,7 @@ import transformers
 from ciuic_api.names import localize_commands
 from ciuic_api.terminal import remove_controls
 from ciuic_api.training.model import Model
-from ciuic_api.training.spec import EXPORT_PROVENANCE, PromptFormat
+from ciuic_api.training.spec import PromptFormat
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_trainer import stop_request
 from ciuic_trainer.engine.device import Device
@@ -29,6 +28,7 @@ from ciuic_trainer.model.quantized import FORMAT
 from ciuic_trainer.model.weight_files import FIELD, require_complete_files
 from ciuic_trainer.preparation.conversation import REASONING_END, REASONING_START, InvalidRecordError
 from ciuic_trainer.preparation.encoder import Encoder
+from ciuic_trainer.pretrained.adapter import read_provenance
 from ciuic_trainer.pretrained.model_files import GENERATION_CONFIG
 from ciuic_trainer.pretrained.source import ModelReader, Pretrained
 from ciuic_trainer.rank_setup import require_kernels
@@ -48,14 +48,14 @@ class Chat:
         reader = ModelReader(scratch_dir, lambda url: RemoteFolder(url, StoreConfig(bucket="", prefix=""), url))
         pretrained = reader.open(Model(pretrained=name))
         directory = (pretrained.adapter or pretrained).directory
-        provenance = _read_json(directory / EXPORT_PROVENANCE)
+        provenance = read_provenance(directory)
         self._options = options
         self._encoder = Encoder.load(
             pretrained.directory,
             prompt_format=provenance.get("promptFormat", PromptFormat.CHAT),
             trust_remote_code=options.trust_remote_code,
         )
-        is_quantized = pretrained.adapter is not None and bool(provenance.get("quantize"))
+        is_quantized = pretrained.adapter is not None and pretrained.adapter.is_quantized
         self._model = _load_model(pretrained, is_quantized=is_quantized, trust_remote_code=options.trust_remote_code)
         if (pretrained.directory / GENERATION_CONFIG).is_file():  # That of an adapter has the stop token of its data.
             self._model.generation_config = transformers.GenerationConfig.from_pretrained(pretrained.directory)
@@ -160,12 +160,6 @@ def _load_model(pretrained: Pretrained, *, is_quantized: bool, trust_remote_code
         if hasattr(layer, "support_avx512bf16_for_cpu"):  # That kernel computes in bf16, and refuses some shapes.
             layer.support_avx512bf16_for_cpu = False
     return model
-
-
-def _read_json(path: Path) -> dict[str, Any]:
-    with suppress(OSError, ValueError, TypeError):
-        return dict(json.loads(path.read_bytes()))
-    return {}
 
 
 def _read_typed_lines() -> Iterator[str]:

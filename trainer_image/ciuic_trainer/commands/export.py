@@ -21,6 +21,7 @@ import torch
 from tqdm import tqdm
 
 from ciuic_api.training.compatibility import parse_key
+from ciuic_api.training.defaults import QUANTIZE
 from ciuic_api.training.model import Model
 from ciuic_api.training.spec import Lora
 from ciuic_store.backends.base import ObjectNotFoundError, StoreError
@@ -136,7 +137,8 @@ def _write_export(options: argparse.Namespace, run: CheckpointRepository, manife
             kind = "an adapter" if adapter is None else "a complete model"
             raise ExportError(f"the run has started from {kind}, {origin}; pass its location with --pretrained")
         if adapter is not None and lora is not None:
-            lora = lora.model_copy(update={"rank": adapter.rank, "alpha": adapter.alpha})
+            quantize = lora.quantize or metadata.defaults.get(QUANTIZE)  # The key has only what the job has written.
+            lora = lora.model_copy(update={"rank": adapter.rank, "alpha": adapter.alpha, "quantize": quantize})
             origin = adapter.base_model
         if options.no_tokenizer:
             description.remove_tokenizer()

@@ -26,7 +26,7 @@ from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from ciuic_trainer import stop_request
 from ciuic_trainer.__main__ import read_rank_env, read_training
 from ciuic_trainer.auto_size import fit_to_memory
-from ciuic_trainer.data.dataset import Split, TokenSplit, max_sequence_length
+from ciuic_trainer.data.dataset import Split, max_sequence_length
 from ciuic_trainer.data.epochs import Epoch, choose_defaults, count_total_steps, describe_held_out, describe_settings
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export.completion import find_export
@@ -41,8 +41,6 @@ from ciuic_trainer.room import require_room
 def print_preview(training: Training, env: RankEnv, run_dir: Path | None) -> None:
     """Prepare the data as rank 0 of the job would, and describe it. Raises ConfigurationError."""
     device = open_device(env, deterministic=False) if env.is_local else None
-    if device is not None and training.is_quantized:
-        require_quantization(device)
     pretrained = None
     if training.model.pretrained is None:
         training = resolve_new_model(training)
@@ -58,6 +56,8 @@ def print_preview(training: Training, env: RankEnv, run_dir: Path | None) -> Non
         training = resolve_model(training, pretrained)
         if pretrained.is_local:
             require_complete_files(pretrained.open_weights())
+    if device is not None and training.is_quantized:
+        require_quantization(device)
     model_dir = pretrained.directory if pretrained else None
     world_size = env.world_size
     provisional = training.resolve(world_size)
@@ -80,8 +80,7 @@ def print_preview(training: Training, env: RankEnv, run_dir: Path | None) -> Non
         print("sequenceLength is Auto. These figures assume that its largest value fits in memory.")
         longest = max_sequence_length(data.sources, [Split.TRAIN])
         training = resolve_auto_sizes(training, world_size, MemoryBudget(host=sys.maxsize, device=None), longest)
-    length = training.get_sequence_length()
-    samples = TokenSplit(data.sources, Split.TRAIN, length, overlong=training.get_overlong_records())
+    samples = data.index_samples(training)
     for _, message in data.list_warnings(samples):
         print(f"warning: {message}")
     epoch = Epoch.from_split(samples, training)

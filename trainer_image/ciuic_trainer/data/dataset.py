@@ -156,7 +156,9 @@ class _IndexedShard(NamedTuple):
     records: ShardRecords | None = None
 
 
-def _index_shards(files: TokenFiles, split: Split, length: int, overlong: OverlongRecords) -> Iterator[_IndexedShard]:
+def _index_shards(
+    files: TokenFiles, split: Split, length: int, overlong: OverlongRecords | None
+) -> Iterator[_IndexedShard]:
     manifest = files.manifest
     if manifest.record_index is None:
         yield from (_IndexedShard(files, s, (s.tokens - 1) // length) for s in manifest.shards if s.split == split)
@@ -181,7 +183,7 @@ class TokenSplit:
         length: int,
         *,
         required: bool = True,
-        overlong: OverlongRecords = OverlongRecords.TRUNCATE,
+        overlong: OverlongRecords | None = OverlongRecords.TRUNCATE,
     ) -> None:
         """Index the samples of `length` tokens. If `required`, a source without samples raises ConfigurationError."""
         self._sources = sources
@@ -199,8 +201,13 @@ class TokenSplit:
         """The number of samples in each shard, indexed by source and then by shard."""
         self._starts = list(itertools.accumulate(itertools.chain(*self.sizes), initial=0))
         """The number of each shard's first sample, followed by the total."""
-        for files, sizes in zip(sources, self.sizes, strict=True):
-            if required and not sizes:
+        if required:
+            self.require_samples()
+
+    def require_samples(self) -> None:
+        """Raise ConfigurationError if a source has no sample."""
+        for files, sizes in zip(self._sources, self.sizes, strict=True):
+            if not sizes:
                 raise self._explain_empty(files)
 
     def _explain_empty(self, files: TokenFiles) -> ConfigurationError:

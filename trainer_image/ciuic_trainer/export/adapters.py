@@ -76,7 +76,7 @@ def write_adapters(
         for weight in adapters
     }
     remove_model(folder, keep_weights=False)
-    provenance = {**provenance, "quantize": lora.quantize}  # `chat` loads the model as it was trained.
+    provenance = {**provenance, "quantize": bool(lora.quantize)}  # `chat` loads the model as it was trained.
     for name, content in (description.files | {EXPORT_PROVENANCE: encode_json(provenance)}).items():
         write_file(folder, name, content)
     folder.write(ADAPTER_FILE, partial(save_file, tensors, metadata={"format": "pt"}))

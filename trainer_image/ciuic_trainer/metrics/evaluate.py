@@ -35,7 +35,7 @@ class Evaluation:
         samples = micro_batch * env.full_world_size
         if split.records:  # A micro-batch may have only one short record.
             samples *= training.get_micro_steps()
-        samples = training.eval.batches * training.limit_batch(samples)
+        samples = training.eval.get_batches() * training.limit_batch(samples)
         if training.eval.full or (split.records and samples >= len(split)):
             # With the sizes as weights, one round of the mixture has each sample exactly once.
             weights = tuple(max(1, sum(sizes)) for sizes in split.sizes)

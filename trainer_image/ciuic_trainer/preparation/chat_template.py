@@ -50,6 +50,9 @@ _PROBE = "CiuicProbe"
 _TAG = re.compile(rf"{_PROBE}\d+x")
 _QUESTION = Message(USER, "?")
 _SET_TEMPLATE = "set training.data.chatTemplate to a template"
+_TOOL_TEMPLATES = (
+    "; the template of deepseek-ai/DeepSeek-V4.1-Flash works for DeepSeek models, and that of Qwen/Qwen3-8B for Qwen"
+)
 
 
 class _Answer(NamedTuple):
@@ -67,11 +70,6 @@ class _Turn(NamedTuple):
     """The index of its message."""
     prompt: str
     answer: _Answer
-
-    @property
-    def skips_reasoning(self) -> bool:
-        """Return whether the model could reason here, and would learn to write an empty block instead."""
-        return REASONING_END in _match_empty_block(self.answer.text, 0)
 
 
 class EncodedConversation(NamedTuple):
@@ -116,9 +114,10 @@ class ChatTemplate:
         for tag, problem in tags.items():
             if tag not in rendered_tags:
                 raise InvalidRecordError(problem)
-        return EncodedConversation(
-            list(map(self._tokenize, samples)), len(turns), sum(turn.skips_reasoning for turn in turns)
+        without_reasoning = sum(
+            self._skips_reasoning(sample.text, *span) for sample in samples for span in sample.answers
         )
+        return EncodedConversation(list(map(self._tokenize, samples)), len(turns), without_reasoning)
 
     def encode_prompt(self, history: list[Message]) -> list[int]:
         """Return the token IDs after which the model writes the next answer. Raises InvalidRecordError."""
@@ -156,6 +155,13 @@ class ChatTemplate:
                 training = _Renderer(self._tokenizer, patched)
             self._renderers[has_tools] = serving, training
         return self._renderers[has_tools]
+
+    def _skips_reasoning(self, text: str, start: int, end: int) -> bool:
+        """Return whether the model could reason before this answer in a sample, and would learn not to."""
+        if REASONING_END in _match_empty_block(text, start):
+            return True
+        is_turned_off = REASONING_END in _find_trailing_tags(text[:start])
+        return self._get_renderers()[0].removes_reasoning and not is_turned_off and REASONING_END not in text[start:end]
 
     def _render_turn(self, conversation: Conversation, position: int) -> _Turn:
         serving, training = self._get_renderers(has_tools=bool(conversation.tools))
@@ -356,7 +362,10 @@ class _Renderer:
             None,
         )
         inline = answer | {"content": f"{REASONING_START}{_PROBE}{REASONING_END}!"}
-        self._keeps_inline_reasoning = self._shows(inline, {"role": USER, "content": "?"})
+        history = self._probe(inline, {"role": USER, "content": "?"})
+        self._keeps_inline_reasoning = _PROBE in history
+        self.removes_reasoning = bool(history) and not self._keeps_inline_reasoning
+        """Whether it removes <think> blocks from earlier answers, which shows that the model writes them."""
         spellings = [_CallSpelling(is_json, empty) for empty in ("", None) for is_json in (False, True)]
         self._call_spelling = next(filter(self._shows_call, spellings), spellings[0])
         calls = Message(ASSISTANT, "", tool_calls=(ToolCall(_PROBE, {}, "a" * 9),) * 2)
@@ -497,13 +506,13 @@ def _tag_pieces(conversation: Conversation) -> tuple[Conversation, dict[str, str
     """Return a copy with unique tags around each piece, and for each tag the error to report if it is not rendered."""
     problems: dict[str, str] = {}
 
-    def add_tags(text: str, piece: str, remedy: str = "") -> str:
+    def add_tags(text: str, piece: str, remedy: str = "", examples: str = "") -> str:
         if not text.strip():
             return text
         first, last = (f"{_PROBE}{len(problems) + offset}x" for offset in range(2))
         problems[first] = problems[last] = (
             f"would lose {piece}, which the chat template does not render; {remedy}{_SET_TEMPLATE} that renders it, and"
-            " serve the model with that template"
+            f" serve the model with that template{examples}"
         )
         return first + text + last
 
@@ -525,7 +534,7 @@ def _tag_pieces(conversation: Conversation) -> tuple[Conversation, dict[str, str
     tools = []
     for tool in conversation.tools:
         remedy = "describe the tools in the system message and remove 'tools', or "
-        name = add_tags(tool["function"]["name"], "the list 'tools'", remedy)
+        name = add_tags(tool["function"]["name"], "the list 'tools'", remedy, _TOOL_TEMPLATES)
         tools.append(tool | {"function": tool["function"] | {"name": name}})
     return Conversation(messages, tools, conversation.options), problems
 

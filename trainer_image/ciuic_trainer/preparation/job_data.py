@@ -12,7 +12,6 @@ by new commits.
 import dataclasses
 import hashlib
 import os
-import re
 import shutil
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -32,8 +31,8 @@ from ciuic_api.decoding import OnNote
 from ciuic_api.pod_log import DETAIL_PREFIX
 from ciuic_api.training.spec import RAW_DATA_FIELDS, RUN_SCHEME, SAMPLE_DATA_PATH, OnInvalid, Source, Training
 from ciuic_api.wire.messages import WarningReason
-from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, TokenFiles, TokenSplit
-from ciuic_trainer.data.records import describe_overlong_records
+from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, Split, TokenFiles, TokenSplit
+from ciuic_trainer.data.records import describe_overlong_records, require_few_overlong
 from ciuic_trainer.data.sources import FIELD, LocalFiles, open_dataset, require_compatible_sources
 from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.pretrained.source import open_tokenizer
@@ -46,6 +45,7 @@ from .new_tokenizer import write_sample_dataset
 from .omissions import Omissions
 from .preview import describe_sample, read_first_samples
 from .raw_files import RawFile, find_local_files, find_remote_files
+from .split_names import find_evaluation_files
 
 REPORT_SECONDS = 30.0
 HASH_BLOCK_BYTES = 16 * 1024**2
@@ -55,7 +55,6 @@ MIN_SHARED_TOKENS = 0.9
 """Two tokenizers are the same if this fraction of the tokens has equal IDs. Variants of a model differ in special
 tokens."""
 _STAMP = ".stamp"
-_EVALUATION_NAME = re.compile(r"(?i)(?<![a-z])(test|val|valid|validation|dev|eval)(?![a-z])")
 
 
 class _Stamp(msgspec.Struct, frozen=True):
@@ -130,6 +129,17 @@ class JobData:
         return next(
             (files.manifest.stop_token for files in self.sources if files.manifest.stop_token is not None), None
         )
+
+    def index_samples(self, training: Training) -> TokenSplit:
+        """Index the training samples for the final, resolved settings. Raises ConfigurationError."""
+        overlong = training.data.overlong_records
+        samples = TokenSplit(
+            self.sources, Split.TRAIN, training.get_sequence_length(), required=False, overlong=overlong
+        )
+        if overlong is None and self._env.restore is None:
+            require_few_overlong(samples.records, samples.length, training.model.max_sequence_length())
+        samples.require_samples()
+        return samples
 
     def list_warnings(self, samples: TokenSplit) -> list[tuple[WarningReason, str]]:
         """Describe the parts of the raw data that the training samples leave out, and the pitfalls."""
@@ -261,23 +271,31 @@ class JobData:
         return _Stamp(signature, signature)
 
     def _choose_files(self, path: str, parts: Sequence[bytes], cached: _Stamp | None) -> tuple[list[RawFile], _Stamp]:
-        """Return the files to train on, and their stamp. A run that has started with all files of a path keeps them."""
+        """Return the files to train on, and their stamp. A run that has started with more files keeps them."""
         found = self._find_files(path, self._log_note)
-        files = self._select_files(found)
+        unreserved = self._select_files(found)
+        left_out = find_evaluation_files(path, [file.name for file in unreserved])
+        files = [file for file in unreserved if file.name not in left_out]
         stamp = self._build_stamp(parts, files, cached)
-        if self._saved_locations and files != found and _get_store_url(stamp.key) not in self._saved_locations:
-            whole = self._build_stamp(parts, found, cached)
-            if _get_store_url(whole.key) in self._saved_locations:
-                self.pitfalls.append(
-                    f"The model is also trained on training.eval.path, because the run has started with all of {path}."
-                    " To evaluate on records that it has not learned, name other files."
-                )
-                return found, whole
+        if self._saved_locations and _get_store_url(stamp.key) not in self._saved_locations:
+            for former in (selection for selection in (unreserved, found) if selection != files):
+                former_stamp = self._build_stamp(parts, former, cached)
+                if _get_store_url(former_stamp.key) in self._saved_locations:
+                    names = _list_names([file.name for file in former if file not in files])
+                    self.pitfalls.append(
+                        f"The model is also trained on {names}, because the run has started that way. To evaluate on"
+                        " records that it has not learned, name other files."
+                    )
+                    return former, former_stamp
         if not files:
             raise ConfigurationError(
                 f"{path} has only the files of training.eval.path, which are never trained on; evaluate on other files"
             )
-        self._check_names(path, files)
+        if left_out:
+            self._log(
+                f"data: left out as test or validation data: {_list_names(left_out)}. To train on such a file, name it"
+                " or use a pattern."
+            )
         return files, stamp
 
     def _select_files(self, files: list[RawFile]) -> list[RawFile]:
@@ -288,17 +306,6 @@ class JobData:
                 reserved = {_identify(file) for file in self._find_files(evaluation)}
                 files = [file for file in files if _identify(file) not in reserved]
         return files
-
-    def _check_names(self, path: str, files: Sequence[RawFile]) -> None:
-        """Warn if a directory has a file whose name suggests that it is meant for evaluation."""
-        directory = path.rstrip("/") + "/"
-        names = [file.name.removeprefix(directory) for file in files if file.name.startswith(directory)]
-        suspects = [name for name in names if _EVALUATION_NAME.search(name)]
-        if suspects and len(suspects) < len(files):
-            self.pitfalls.append(
-                f"The model is also trained on {suspects[0]}, because it is in {path}. To prevent that, name only the"
-                " training files, or name this one in training.eval.path (--eval of `finetune`)."
-            )
 
     def _find_files(self, path: str, on_note: OnNote = lambda note: None) -> list[RawFile]:
         if path.startswith(S3_SCHEME):
@@ -315,9 +322,7 @@ class JobData:
             return
         data = self._training.data
         total_bytes = sum(file.size_bytes for file in files)
-        names = ", ".join(file.name for file in files[:3])
-        if len(files) > 3:
-            names += f" and {len(files) - 3} more files"
+        names = _list_names([file.name for file in files])
         self._log(f"{DETAIL_PREFIX}data: tokenizing {names} ({total_bytes:,} bytes)")
         done_bytes = 0
         reported_at = time.monotonic()
@@ -428,6 +433,11 @@ def open_validation_data(
         return _ValidationData(validation, model_dir, env, log)
     except ConfigurationError as error:
         raise ConfigurationError(f"training.eval.path: {str(error).removeprefix(f'{FIELD}: ')}") from error
+
+
+def _list_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - 3} more files" if len(names) > 3 else ""
+    return ", ".join(names[:3]) + more
 
 
 def _identify(file: RawFile) -> str:

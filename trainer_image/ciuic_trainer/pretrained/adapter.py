@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from ciuic_api.training.spec import Lora
+from ciuic_api.training.spec import EXPORT_PROVENANCE, Lora
 from ciuic_trainer.data.dataset import CHAT_TEMPLATE, TOKENIZER_CONFIG, TOKENIZER_FILES
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.hf_names import FileTensor
@@ -47,6 +47,8 @@ class Adapter:
     base_revision: str | None
     rank: int
     alpha: int
+    is_quantized: bool
+    """Whether it was trained on 4-bit weights. Only an export of the built-in trainer records that."""
     open_weights: Callable[[], WeightFiles]
 
     @cached_property
@@ -126,8 +128,17 @@ def read_adapter(name: str, directory: Path, revision: str, open_files: Callable
         base_revision=config.get("revision"),
         rank=int(config["r"]),
         alpha=int(config["lora_alpha"]),
+        is_quantized=bool(read_provenance(directory).get("quantize")),
         open_weights=lambda: open_files([ADAPTER_FILE]),
     )
+
+
+def read_provenance(directory: Path) -> dict[str, Any]:
+    """Return what the built-in trainer has recorded about an export, or nothing for any other model."""
+    try:
+        return dict(json.loads((directory / EXPORT_PROVENANCE).read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return {}
 
 
 def _find_unsupported_option(config: dict[str, Any]) -> str | None:

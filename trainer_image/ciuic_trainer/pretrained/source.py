@@ -17,6 +17,8 @@ from transformers import AutoModelForCausalLM
 
 from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
+from ciuic_api.training.deepspeed_config import OffloadDevice, Precision
+from ciuic_api.training.defaults import QUANTIZE
 from ciuic_api.training.model import MODEL_TYPES, REQUIRED_CONFIG_FIELDS, SIZES, Model, TransformersConfig
 from ciuic_api.training.spec import Training
 from ciuic_store.manifest import RunMetadata
@@ -206,7 +208,7 @@ LARGE_MODEL_PARAMETERS = 100_000_000
 """The API server applies the same limit to the DeepSeek presets."""
 
 
-def resolve_model(training: Training, pretrained: Pretrained) -> Training:
+def resolve_model(training: Training, pretrained: Pretrained, saved: RunMetadata | None = None) -> Training:
     """Return `training` with a model that states its sizes.
 
     Raises ConfigurationError if a setting does not fit the model. The result only describes the model. It is built from
@@ -223,6 +225,8 @@ def resolve_model(training: Training, pretrained: Pretrained) -> Training:
     updates: dict[str, Any] = {"model": model}
     if (adapter := pretrained.adapter) is not None:
         training = training.model_copy(update={"lora": adapter.complete_settings(training.lora)})
+        if saved.defaults[QUANTIZE] if saved else adapter.is_quantized:
+            training = _keep_quantization(training, adapter)
     if training.lora or training.freeze:
         trainable = plan_trainable_parameters(built, training, adapter.layers if adapter else None)
         updates["model"] = model.with_counts(parameters, trainable)
@@ -231,6 +235,24 @@ def resolve_model(training: Training, pretrained: Pretrained) -> Training:
     if training.aux_loss_coefficient is None and spec.preset is None and config.model_type in MODEL_TYPES.values():
         updates["aux_loss_coefficient"] = getattr(config, "aux_loss_alpha", None) or 0.0
     return training.model_copy(update=updates)
+
+
+def _keep_quantization(training: Training, adapter: Adapter) -> Training:
+    """Return `training` with QLoRA, unless it sets `lora.quantize`. Raises ConfigurationError."""
+    if training.lora is None or training.lora.quantize is not None:
+        return training
+    conflicts = {
+        "FP8": training.resolve(1).precision is Precision.FP8,
+        "training.expertParallel": training.expert_parallel > 1,
+        "offload_param": training.zero().offload_param.device is not OffloadDevice.NONE,
+    }
+    for setting, is_used in conflicts.items():
+        if is_used:
+            raise ConfigurationError(
+                f"{FIELD}: {adapter.name} was trained on 4-bit weights, which cannot be combined with {setting};"
+                " remove that, or set training.lora.quantize to false"
+            )
+    return training.with_lora(quantize=True)
 
 
 def resolve_new_model(training: Training) -> Training:

@@ -37,7 +37,7 @@ def test_defaults_outside_the_table_stay():
     assert (training.lora.get_rank(), training.lora.get_alpha()) == (16, 32)
     assert training.to_json() == {
         "model": {"pretrained": "org/model", "trustRemoteCode": False},
-        "lora": {"dropout": 0.0, "quantize": False},
+        "lora": {"dropout": 0.0},
         "data": {"path": "/opt/ciuic/data/kjv", "promptFormat": "Chat", "heldOutEvery": 20},
         "documentMasking": True,
         "accumulation": {
@@ -53,7 +53,24 @@ def test_defaults_outside_the_table_stay():
         "guards": {"spikeWindowSteps": 128},
         "seed": 42,
         "deterministic": False,
-        "eval": {"batches": 4},
+        "eval": {},
         "snapshots": {"peers": 0},
         "trackers": [],
     }
+
+
+@pytest.mark.parametrize(
+    ("evaluation", "saved", "is_whole"),
+    [
+        ({"path": "/valid.jsonl"}, {}, True),
+        ({"path": "/valid.jsonl"}, FORMER_DEFAULTS, False),
+        ({"path": "/valid.jsonl", "batches": 4}, {}, False),
+        ({"path": "/valid.jsonl", "full": False}, {}, False),
+        ({}, {}, False),
+    ],
+    ids=["new run", "stored run", "batches", "not full", "held-out records"],
+)
+def test_only_a_new_fine_tune_reads_its_evaluation_file_whole(evaluation, saved, is_whole):
+    training = Training.model_validate({"model": {"pretrained": "org/model"}, "eval": evaluation})
+    resolved = training.resolve(1, training.get_defaults() | saved).eval
+    assert (bool(resolved.full), resolved.get_batches()) == (is_whole, 4)

@@ -9,8 +9,9 @@ import pytest
 from ciuic_api.training.spec import OverlongRecords, Training
 from ciuic_trainer.data.epochs import Epoch, count_total_steps, describe_short_run
 from ciuic_trainer.data.mixture import Mixture
-from ciuic_trainer.data.records import RECORD_DTYPE, select_records
+from ciuic_trainer.data.records import RECORD_DTYPE, WHOLE_TEXT, require_few_overlong, select_records
 from ciuic_trainer.data.sampler import SourceSampler, build_sample_order
+from ciuic_trainer.errors import ConfigurationError
 
 
 def test_the_order_never_changes() -> None:
@@ -43,6 +44,24 @@ def test_overlong_records(overlong: OverlongRecords, ranges: list[slice], trunca
     records = select_records(np.array([(10, 7), (10, 8), (8, 7)], RECORD_DTYPE), 8, overlong)
     assert list(map(slice, records.starts, records.starts + records.lengths)) == ranges
     assert (records.truncated, records.skipped) == (truncated, skipped)
+
+
+def test_without_a_policy_conversations_are_skipped_and_text_is_split() -> None:
+    records = select_records(np.array([(10, 7), (10, WHOLE_TEXT), (8, 7)], RECORD_DTYPE), 8, None)
+    assert (records.starts.tolist(), records.lengths.tolist()) == ([10, 17, 20], [8, 3, 8])
+    assert (records.truncated, records.skipped) == (0, 1)
+
+
+def test_more_than_five_percent_of_overlong_conversations_are_refused_with_the_length_that_fits() -> None:
+    def check(*lengths: int, model_limit: int = 99) -> None:
+        entries = [(length, 1) for length in lengths] + [(500, WHOLE_TEXT)] * 50
+        require_few_overlong([select_records(np.array(entries, RECORD_DTYPE), 8, None)], 8, model_limit)
+
+    check(*[8] * 19, 30)
+    with pytest.raises(ConfigurationError, match=r"1 of 19 conversations .* Set it to 30 .* fits all of them\. To"):
+        check(*[8] * 18, 30)
+    with pytest.raises(ConfigurationError, match=r"2 of 20 .* Set it to 30 .* or to 12, .* at most 16 tokens"):
+        check(30, *[8] * 18, 12, model_limit=16)
 
 
 STAGES = {"accumulation": {"steps": 1, "mode": "ByStep", "stages": [{"fromStep": 4, "factor": 3}]}}

@@ -1,0 +1,49 @@
+"""Recognizes the test and validation files of a dataset's directory by their names.
+
+A word such as "test" can also be the subject of a file, as in `blood_test_qa.jsonl`. It marks a split only if it is a
+whole name, or if the names of the other files show that the directory is divided into splits.
+"""
+
+import re
+from collections.abc import Sequence
+from pathlib import PurePosixPath
+
+from ciuic_api.data_files import split_suffixes
+
+_EVALUATION = {"test", "testing", "val", "valid", "validation", "dev", "eval", "evaluation", "测试", "验证"}
+_TRAINING = {"train", "training", "训练"}
+_SPLITS = _EVALUATION | _TRAINING
+_FILLER = re.compile(r"(dataset|data|set|split|part|shard|数据集|数据|集)$")
+_SHARD_NUMBER = re.compile(r"\d+-of-\d+.*")
+_WORD = re.compile(r"[^\W\d_]+")
+
+
+def find_evaluation_files(directory: str, names: Sequence[str]) -> list[str]:
+    """Return those of the files below a directory that are for evaluation, or none if all are.
+
+    A file that a path or a pattern names is not below `directory`, so it is never among them.
+    """
+    prefix = directory.rstrip("/") + "/"
+    paths = {name: _split_words(name.removeprefix(prefix)) for name in names if name.startswith(prefix)}
+    words = {name: {word for part in parts for word in part} for name, parts in paths.items()}
+    suspects = {name for name in paths if words[name] & _EVALUATION and not words[name] & _TRAINING}
+    other_subjects = {frozenset(words[name] - _SPLITS) for name in paths.keys() - suspects}
+    has_training_file = any(found & _TRAINING for found in words.values())
+
+    def is_split(name: str) -> bool:
+        is_whole_name = any(part and _EVALUATION.issuperset(part) for part in paths[name])  # test/a.json, dev-1.csv
+        has_twin = words[name] - _SPLITS in other_subjects  # qa_test_zh.json beside qa_train_zh.json or qa_zh.json
+        is_last_word = not _EVALUATION.isdisjoint(paths[name][-1][-1:])  # qa_test.json beside train.json
+        return is_whole_name or has_twin or (is_last_word and has_training_file)
+
+    splits = sorted(filter(is_split, suspects))
+    return splits if len(splits) < len(names) else []
+
+
+def _split_words(path: str) -> list[list[str]]:
+    """Return the words of each part of a path, without suffixes, numbers and words such as "data"."""
+    file = PurePosixPath(path.lower())
+    _, compression = split_suffixes(path)
+    stem = (file.with_suffix("") if compression else file).stem
+    parts = (_WORD.findall(_SHARD_NUMBER.sub("", part)) for part in (*file.parent.parts, stem))
+    return [[core for word in part if (core := _FILLER.sub("", word))] for part in parts]
