@@ -19,6 +19,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -247,12 +248,14 @@ class ChatTemplate:
             )
         if is_closed:
             message = replace(message, reasoning=None)
-        answer = self._cut_answer(renderer, [*history, message], variables, prompt)
+        rendered = renderer.render_with_spans([*history, message], variables)
+        answer = self._cut_answer(*rendered, prompt)
         if answer is not None and _is_complete(answer.text, message, is_open=is_open):
             return answer
         # The template drops the reasoning, or its tags differ from those of the prompt. It renders only the rest.
-        plain = [*history, replace(message, reasoning=None)]
-        answer = self._cut_answer(renderer, plain, variables, prompt.removesuffix(tags))
+        if message.reasoning is not None:
+            rendered = renderer.render_with_spans([*history, replace(message, reasoning=None)], variables)
+        answer = self._cut_answer(*rendered, prompt.removesuffix(tags))
         if answer is None:
             raise InvalidRecordError(
                 f"has an answer in message {message.number} that the chat template does not render after the prompt for"
@@ -264,11 +267,8 @@ class ChatTemplate:
         header = "" if tags else _TRAILING_TAGS.sub("", answer.header)
         return _Answer(header, text, answer.trailer)
 
-    def _cut_answer(
-        self, renderer: "_Renderer", messages: list[Message], variables: Variables, prompt: str
-    ) -> _Answer | None:
-        """Render the messages and return what follows `prompt`, or None if they do not start with it."""
-        text, spans = renderer.render_with_spans(messages, variables)
+    def _cut_answer(self, text: str, spans: list[tuple[int, int]], prompt: str) -> _Answer | None:
+        """Return what follows `prompt` in the rendered messages, or None if they do not start with it."""
         if not text.startswith(prompt):
             return None
         if spans := [span for span in spans if span[1] > len(prompt)]:
@@ -302,20 +302,30 @@ class ChatTemplate:
     def _tokenize(self, sample: _Sample) -> tuple[list[int], Mask]:
         backend = self._tokenizer.backend_tokenizer
         text = require_unicode(sample.text + sample.trailer)
-        encoding = backend.encode(text, add_special_tokens=False)
-        ids = encoding.ids
-        offsets = np.array(encoding.offsets).reshape(-1, 2)
         cut = sample.answers[-1][0]
-        if text[cut - 1 : cut + 1] == "\n\n":
-            # A server tokenizes the prompt alone, so its last newline must not merge with the first one of the answer.
-            first, second = (backend.encode(part, add_special_tokens=False) for part in (text[:cut], text[cut:]))
-            if backend.decode(first.ids + second.ids) == backend.decode(ids):
-                ids = first.ids + second.ids
-                offsets = np.concatenate((np.array(first.offsets), np.array(second.offsets) + cut))
+        # A server tokenizes the prompt alone, so its last newline must not merge with the first one of the answer.
+        is_split = text[cut - 1 : cut + 1] == "\n\n"
+        ids, offsets = self._encode_parts([text[:cut], text[cut:]] if is_split else [text])
+        if is_split and backend.decode(ids, skip_special_tokens=False) != text:
+            whole_ids, whole_offsets = self._encode_parts([text])
+            if backend.decode(whole_ids) != backend.decode(ids):  # Some tokenizers add a space before each part.
+                ids, offsets = whole_ids, whole_offsets
         mask = np.zeros(len(ids), dtype=bool)
         for start, end in sample.answers:
             mask |= (offsets[:, 1] > start) & (offsets[:, 0] < end)
         return ids, mask
+
+    def _encode_parts(self, parts: list[str]) -> tuple[list[int], npt.NDArray[np.int64]]:
+        """Tokenize each part alone. Return the IDs, and the start and end of each token in the joined text."""
+        ids: list[int] = []
+        offsets = []
+        start = 0
+        for part in parts:
+            encoding = self._tokenizer.backend_tokenizer.encode(part, add_special_tokens=False)
+            ids += encoding.ids
+            offsets.append(np.fromiter(chain.from_iterable(encoding.offsets), np.int64) + start)
+            start += len(part)
+        return ids, np.concatenate(offsets).reshape(-1, 2)
 
     @cached_property
     def _turn_end(self) -> _TurnEnd:
