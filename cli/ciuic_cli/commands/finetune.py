@@ -140,7 +140,7 @@ def fine_tune(
     )
     code = start_task(task, cluster_options, detach=detach, dry_run=dry_run, output=output, continues_stopped=True)
     if code == CONFIGURATION_EXIT_CODE:
-        print_hint("If a field must change, use --set. For example, `--set lora.rank=8` sets training.lora.rank.")
+        print_hint("If the error names a field such as training.data.FIELD, change it with `--set data.FIELD=VALUE`.")
     raise typer.Exit(code)
 
 

@@ -124,7 +124,8 @@ def _unwrap(only: Record, known: KnownColumns, on_note: OnNote) -> list[Record]:
     (key,) = matching
     if others := [other for other in value if other != key]:
         on_note(f"{location} has its records below {key!r:.60}, and these keys are left out: {format_columns(others)}")
-    return [Record(f"{location}, item {number} of {key!r:.60},", item) for number, item in enumerate(value[key], 1)]
+    name = location.rpartition(" line ")[0]  # That is where the whole object begins, and not the item.
+    return [Record(f"{name}, item {number} of {key!r:.60},", item) for number, item in enumerate(value[key], 1)]
 
 
 def _may_be_record(item: object) -> bool:
