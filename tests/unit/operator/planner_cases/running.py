@@ -567,6 +567,16 @@ CASES: tuple[Case, ...] = (
         lambda p: p.status.state is State.FAILED,
     ),
     Case(
+        "the checkpoint would override an edit",
+        world(
+            job(status()),
+            PODS,
+            {0: exited_report(0, 1, checkpoint_use=CheckpointUse(overridden_edit="other data")), 1: training_report(1)},
+        ),
+        Reason.RUN_HAS_OTHER_SETTINGS,
+        lambda p: p.status.state is State.FAILED,
+    ),
+    Case(
         "a terminating node is drained",
         world(
             job(status()),
