@@ -31,6 +31,7 @@ from ciuic_api.wire.messages import (
     PeerHealth,
     RankState,
     Report,
+    RestoreWait,
     ResumeEvidence,
     RunState,
     Stack,
@@ -117,6 +118,8 @@ class SimulatedPod:
     restored: CheckpointId | None = None
     restore_failed: RestoreFailure | None = None
     restoring: CheckpointId | None = None
+    delayed_since: float | None = None
+    """When the store first denied this attempt's restore."""
     run: RunState | None = None
     claimed: int = 0
     checked: bool = False
@@ -326,6 +329,7 @@ class SimulatedPod:
                 self.restored = None
                 self.restore_failed = None
                 self.restoring = None
+                self.delayed_since = None
                 if self.directive is not None and self.directive.nodes not in (0, self.nodes):
                     self.resize(self.directive.nodes)
                 self._check()
@@ -443,7 +447,9 @@ class SimulatedPod:
         store = self.cluster.store
         if self.restoring != wanted:
             return  # another attempt came in between
-        if not store.up:
+        if store.denies_reads and self.delayed_since is None:
+            self.delayed_since = self.cluster.clock.now
+        if not store.up or store.denies_reads:
             self.restoring = None  # tried again with the next step of the supervisor
         elif wanted in store.manifests and wanted not in self.cluster.corrupt:
             self.memory.add(wanted)
@@ -614,6 +620,7 @@ class SimulatedPod:
                 upload_idle_seconds=self.uploader.poll_idle_seconds(),
                 run=self.run,
                 restore_failed=self.restore_failed,
+                restore_wait=self._describe_restore_wait(),
                 preflight=Preflight() if self.checked else None,
                 listener=Listener(address=self.uid, certificate=self.boot_id),
                 peers=tuple(PeerHealth(incarnation=i, unreachable_seconds=s) for i, s in self.peers.items()),
@@ -636,6 +643,12 @@ class SimulatedPod:
         )
         if report is not None:
             self.cluster.report(self.uid, report)
+
+    def _describe_restore_wait(self) -> RestoreWait | None:
+        if self.delayed_since is None or self.local.state is not AgentState.RESTORING:
+            return None
+        seconds = self.cluster.clock.now - self.delayed_since
+        return RestoreWait(seconds=seconds, message="denied", denied_seconds=seconds * self.cluster.store.denies_reads)
 
     def _describe_use(self) -> CheckpointUse | None:
         ranks = self.ranks

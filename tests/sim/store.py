@@ -17,6 +17,8 @@ class Store:
     up: bool = True
     is_full: bool = False
     """Whether writing a shard fails. Reading, deleting and writing small records still work."""
+    denies_reads: bool = False
+    """Whether reading a shard is denied, as with an archived object. Listing and writing still work."""
     owner: Owner | None = None
     claims: ClaimLog = field(default_factory=lambda: ClaimLog(cast(ObjectStore, PlainStore()), "run"))
     attempts: dict[int, Attempt] = field(default_factory=dict)

@@ -32,6 +32,8 @@ logger = logging.getLogger(__name__)
 RETRY_SECONDS = 1.0
 SLOW_RESTORE_SECONDS = 600.0
 """A restore that takes longer than this is reported, because all other pods are waiting for it."""
+DENIAL_SECONDS = 10.0
+"""A denial is reported for this long. A try that lasts longer may be downloading."""
 _DAMAGE_ERRORS = (DamagedCheckpointError, ShardCorrupt, ObjectNotFoundError, SnapshotNotFoundError)
 """Only these prove that content is wrong or gone. Any other failed fetch says nothing about the checkpoint."""
 
@@ -56,6 +58,9 @@ class Restorer:
         self._delayed_since = math.inf
         self._delay_message = ""
         """The monotonic time of the first transient restore error, and the latest error message."""
+        self._denied_since = math.inf
+        self._denied_at = -math.inf
+        """The monotonic times of the first and the last of the consecutive tries that the store has denied."""
         self._started_at = math.inf
 
     @property
@@ -65,7 +70,10 @@ class Restorer:
     def get_delay(self, now: float) -> RestoreWait | None:
         """Return how long and why the restore has been delayed, or None if it is not delayed."""
         if self._delay_message:
-            return RestoreWait(seconds=now - self._delayed_since, message=self._delay_message)
+            denied_seconds = self._denied_at - self._denied_since if now - self._denied_at < DENIAL_SECONDS else 0.0
+            return RestoreWait(
+                seconds=now - self._delayed_since, message=self._delay_message, denied_seconds=denied_seconds
+            )
         if not self._has_failed and now - self._started_at > SLOW_RESTORE_SECONDS:
             message = f"the checkpoint is still being loaded after {SLOW_RESTORE_SECONDS / 60:.0f} minutes"
             return RestoreWait(seconds=now - self._started_at, message=message)
@@ -112,6 +120,11 @@ class Restorer:
         outcome = await run_in_thread(self._threads, step)
         if not is_needed():
             return False
+        if isinstance(outcome, StoreRejectedError):
+            self._denied_at = time.monotonic()
+            self._denied_since = min(self._denied_since, self._denied_at)
+        else:
+            self._denied_since, self._denied_at = math.inf, -math.inf
         if outcome is None:
             self._started_at = self._delayed_since = math.inf
             self._delay_message = ""

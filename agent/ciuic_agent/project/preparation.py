@@ -73,6 +73,8 @@ class Project:
         self._snapshot = Snapshot(self._digest, self.root, self._state_dir)
         self._thread = ThreadPoolExecutor(1, "project")
         self._is_ready = False
+        self._reached: list[str] = []
+        """Each activity and detail that any try has announced, in the order of their first appearance."""
         self.state: Preparation | None = None
         """The progress of the first preparation, or a problem with a later one. It is None otherwise."""
 
@@ -107,7 +109,8 @@ class Project:
             problem = Finding(cause=error.cause, remedy=error.remedy)
             if self.state is None or self.state.problem != problem:
                 logger.error("%s", error)
-            self._publish(Preparation(problem=problem, is_permanent=error.is_permanent))
+            furthest = self._reached[-1] if self._reached else ""
+            self._publish(Preparation(detail=furthest, problem=problem, is_permanent=error.is_permanent))
             await asyncio.sleep(backoff_seconds(failures, *RETRY_SECONDS))
 
     def _explain(self, error: Exception, *, has_run: bool) -> PreparationError:
@@ -130,9 +133,13 @@ class Project:
         self._on_change()
 
     def _announce(self, activity: str, detail: str | None = None, *, keeps_problem: bool = True) -> None:
-        """Report an activity. A problem stays until a retry has succeeded, so that its alert is sent only once."""
+        """Report an activity. A problem stays until a retry gets further, so that its alert is sent only once."""
+        point = f"{activity}: {detail or ''}"
+        is_further = point not in self._reached
+        if is_further:
+            self._reached.append(point)
         state = self.state
-        if state is None or not keeps_problem:
+        if state is None or is_further or not keeps_problem:
             state = Preparation()
         if detail is None and (self.state is None or self.state.message != activity):
             logger.info("%s", activity[0].lower() + activity[1:])

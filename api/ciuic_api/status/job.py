@@ -444,6 +444,8 @@ class Release(Schema):
     """When the job may request its pods again, in RFC 3339 format. Absent while it tries."""
     blocker: Problem | None = None
     """The problem that has kept the scheduled pods from starting. Absent if the job has lacked capacity."""
+    reached: str = ""
+    """The point of its start at which the blocked pod stood. A retry that gets elsewhere has the whole timeout."""
 
 
 class KnownScript(Schema):

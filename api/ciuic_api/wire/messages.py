@@ -297,6 +297,8 @@ class RestoreWait(Message, frozen=True, kw_only=True):
 
     seconds: Seconds
     message: Text
+    denied_seconds: Seconds = 0.0
+    """How long the store has denied every try. It is 0 unless the last denial has just happened."""
 
 
 class WarningReason(enum.StrEnum):
@@ -564,9 +566,9 @@ class Preparation(Message, frozen=True, kw_only=True):
     """The progress of a pod that is getting the job's code and installing its requirements."""
 
     message: Sentence = ""
-    """The current activity, without a final period."""
+    """The current activity, without a final period. It is empty between two tries."""
     detail: Sentence = ""
-    """The last line in which pip has said what it is doing."""
+    """The progress of that activity, such as pip's last line. Between two tries, it is the furthest point so far."""
     problem: Finding | None = None
     """The reason why the last try has failed. The agent keeps trying."""
     is_permanent: bool = False

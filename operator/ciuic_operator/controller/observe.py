@@ -39,7 +39,22 @@ OWNER_TTL_SECONDS = 5.0
 STARTING_REASONS = frozenset({"", "ContainerCreating", "PodInitializing"})
 EVENT_POLL_SECONDS = 8.0
 """The events of a scheduled pod that has not started are polled at this interval."""
-PROGRESS_REASONS = frozenset({"Pulling", "Pulled", "Created", "Started"})
+BLOCKING_REASONS = frozenset(
+    {
+        "FailedAttachVolume",
+        "FailedMount",
+        "FailedMapVolume",
+        "FailedPrepareDynamicResources",
+        "NetworkNotReady",
+        "FailedCreatePodContainer",
+        "FailedCreatePodSandBox",
+    }
+)
+"""These events keep a pod from starting. The kubelet tolerates the causes of other warnings, such as a missing pull
+Secret."""
+PROGRESS_REASONS = frozenset({"SuccessfulAttachVolume", "AddedInterface", "Pulling", "Pulled", "Created", "Started"})
+EVENT_ORDER = dict.fromkeys(BLOCKING_REASONS, 0) | dict.fromkeys(PROGRESS_REASONS, 1) | {"Failed": 2}
+"""The events that are read, with their order within one second."""
 WARNING_TTL_SECONDS = 150.0
 """A pod warning event expires after this long. The kubelet repeats it at least every two minutes while the problem
 lasts."""
@@ -330,13 +345,11 @@ class Observer:
 
 
 def _find_newest_event(events: Iterable[PodEvent]) -> PodEvent | None:
-    """Return a scheduled pod's latest event that is a warning or shows progress."""
+    """Return a scheduled pod's latest event that is an error or shows progress."""
     dated = [
-        (event.last_timestamp, event.type == "Warning", event)
+        (event.last_timestamp, EVENT_ORDER[event.reason], event)
         for event in events
-        if event.last_timestamp is not None
-        and (event.type == "Warning" or event.reason in PROGRESS_REASONS)
-        and event.reason != "FailedScheduling"  # The pod has a node by now.
+        if event.last_timestamp is not None and event.reason in EVENT_ORDER
     ]
     if not dated:
         return None
@@ -346,5 +359,5 @@ def _find_newest_event(events: Iterable[PodEvent]) -> PodEvent | None:
 def _is_stuck_starting(pod: Pod, now: datetime) -> bool:
     """Return whether a scheduled pod is slow to start and its status does not show what the kubelet is doing."""
     is_unclear = pod.waiting_reason in (*STARTING_REASONS, "ErrImagePull", "ImagePullBackOff")
-    is_waiting = pod.phase == "Pending" and pod.node is not None and is_unclear
+    is_waiting = pod.phase == "Pending" and pod.node is not None and is_unclear and not pod.is_initializing
     return is_waiting and pod.created_at is not None and (now - pod.created_at).total_seconds() > EVENT_POLL_SECONDS

@@ -262,6 +262,8 @@ class Pod:
     failed_starts: int = 0
     start_failed_at: datetime | None = None
     """How often that init container, or a trainer container in crash-loop backoff, has failed, and when it last did."""
+    is_initializing: bool = False
+    """Whether an init container runs that is no sidecar and has not failed."""
     unschedulable: str = ""
     """The scheduler gives this explanation while the PodScheduled condition is False."""
     status_reason: str = ""
@@ -487,7 +489,7 @@ class World:
     """The API server rejected the last pod creation with this message, for example over a quota. Empty after a
     success."""
     startup_warnings: Mapping[str, str] = field(default_factory=dict)
-    """This maps the UID of a pod that fails to start to its latest kubelet warning event."""
+    """This maps the UID of a pod that fails to start to the event that blocks it."""
     is_pulling_again: bool = False
     """Whether the kubelet is pulling an image. After a failed pull, the pod's status shows that error meanwhile."""
     server_identity: str = ""

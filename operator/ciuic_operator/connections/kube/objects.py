@@ -117,10 +117,12 @@ class _Resources(_Json, frozen=True):
 class _ContainerSpec(_Json, frozen=True):
     name: str = ""
     resources: _Resources = _Resources()
+    restart_policy: str = ""
 
 
 class _PodSpec(_Json, frozen=True):
     containers: tuple[_ContainerSpec, ...] = ()
+    init_containers: tuple[_ContainerSpec, ...] = ()
     node_name: str = ""
     active_deadline_seconds: int | None = None
     scheduling_gates: tuple[_Gate, ...] = ()
@@ -297,6 +299,7 @@ def _summarize_pod(pod: _Pod) -> Pod:
         init_error=_describe_exit(init) if _has_failed(init) else "",
         failed_starts=failed_starts,
         start_failed_at=start_failed_at,
+        is_initializing=_is_initializing(pod),
         unschedulable=_explain_unschedulable(pod, gates),
         status_reason=pod.status.reason or _find_condition(pod, "DisruptionTarget", "True").reason,
         status_message=_shorten(pod.status.message.strip()),
@@ -434,6 +437,12 @@ def _has_sidecars(pod: _Pod) -> bool:
     return bool(running) and not any(
         spec.name in running and spec.resources.limits.gpus for spec in pod.spec.containers
     )
+
+
+def _is_initializing(pod: _Pod) -> bool:
+    sidecars = {spec.name for spec in pod.spec.init_containers if spec.restart_policy == "Always"}
+    running = (init for init in pod.status.init_container_statuses if init.state.running)
+    return any(init.name not in sidecars and not _has_failed(init) for init in running)
 
 
 def _find_blocking_init_container(pod: _Pod, trainer: _Container) -> _Container | None:

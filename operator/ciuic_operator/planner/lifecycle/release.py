@@ -6,6 +6,8 @@ Two rules release pods after `releaseAfterSeconds`, with one backoff that `statu
 - `release_blocked_job` does so for a job whose scheduled pods wait for a person, as with a wrong key or image. The
   record keeps that problem, so the job reports it, and its alert stays open, until the ranks start.
 
+Both need evidence: an error that is still current, and no pull, download or init container that would be thrown away.
+
 A release is no failure and counts toward no limit. An edit or a restart request ends the backoff at once. The
 schedulers' groups follow in `admission`. See docs/design/recovery.md.
 """
@@ -16,23 +18,35 @@ from datetime import timedelta
 from ciuic_api.backoff import add_jitter, backoff_seconds
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
-from ciuic_api.status.job import TERMINAL, CapacityWait, Release
+from ciuic_api.status.job import TERMINAL, CapacityWait, JobStatus, Release
 from ciuic_api.status.problems import Problem
 from ciuic_api.status.waits import StopCause, WaitKind
-from ciuic_api.wire.messages import AgentState
-from ciuic_operator.model.plan import EmitEvent, Plan, delete_pods, make_plan, make_wait_plan, starting_state
+from ciuic_api.wire.messages import AgentState, Preparation
+from ciuic_operator.model.plan import (
+    EmitEvent,
+    Plan,
+    delete_pods,
+    make_plan,
+    make_wait_plan,
+    next_attempt,
+    starting_state,
+)
 from ciuic_operator.model.status import join_sentences, parse_time, seconds_since, timestamp, update_status
 from ciuic_operator.model.world import Pod, World
+from ciuic_operator.planner.checkpoints.selection import find_usable_snapshots
 from ciuic_operator.planner.placement.quota import list_quota_holders
 from ciuic_operator.planner.recovery.failure_policy import may_release_pods
 from ciuic_operator.planner.stop import StopResult, assess_checkpoint
 from ciuic_operator.watchdog.faults import CONFIG_REASONS, IMAGE_REASONS
+from ciuic_operator.watchdog.hang_detection import LAUNCHED_STATES
 
 MAX_BACKOFF_SECONDS = 600.0
 CAPACITY_BACKOFF_SECONDS = 30.0
 """The first backoff of a job that lacks capacity. A person needs longer, so a blocked job begins with its timeout."""
 RETRY_TIMEOUT_SECONDS = 30.0
-"""A retry that meets the same problem again holds its pods only this long."""
+"""A retry that meets the same problem at the same point holds its pods only this long."""
+RESTORE = "restore"
+"""The value of `Release.reached` after a denied restore."""
 SCHEDULING_REASONS = (Reason.UNSCHEDULABLE, Reason.SCHEDULER_UNAVAILABLE, Reason.PODS_RELEASED, Reason.INVALID_SPEC)
 
 
@@ -42,30 +56,66 @@ SCHEDULING_REASONS = (Reason.UNSCHEDULABLE, Reason.SCHEDULER_UNAVAILABLE, Reason
 def release_blocked_job(world: World, plan: Plan) -> Plan:
     """Replace a plan that waits for a person with a release, once the job has held its pods for long enough."""
     problem = plan.status.problem
-    if problem is None or not _is_release_due(world, plan) or not _holds_all_capacity(world) or not is_idle(world):
+    if problem is None or not _waits_for_person(world, plan) or not _holds_all_capacity(world):
         return plan
+    reached = _describe_progress(world, problem)
+    if _measure_blocked_seconds(world) < _get_timeout_seconds(world, problem, reached):
+        return plan
+    # New pods count the failures of their containers from zero.
+    status = update_status(plan.status, failed_starts=0)
+    world = world.with_status(next_attempt(world, status) if status.ranks_started else status)
     if _may_have_only_copy(world):
         message = join_sentences(plan.message, "The job keeps its pods, because they may have the only copy of a save.")
         return replace(plan, message=message, status=update_status(plan.status, message=message))
-    # New pods count the failures of their containers from zero.
-    world = world.with_status(update_status(plan.status, failed_starts=0))
-    released = begin_backoff(world, blocker=problem)
+    released = begin_backoff(world, problem, reached)
     event = EmitEvent(reason=Reason.PODS_RELEASED, message=released.message)
     return replace(released, actions=(*released.actions, event))
 
 
-def _is_release_due(world: World, plan: Plan) -> bool:
+def _waits_for_person(world: World, plan: Plan) -> bool:
     status = world.job.status
-    timeout_seconds: float = world.job.spec.scheduling.release_after_seconds
-    waits_for_person = plan.is_waiting_for(WaitKind.INTERVENTION) and plan.reason not in SCHEDULING_REASONS
-    if not timeout_seconds or not waits_for_person or status.ranks_started or status.retry_time or world.is_attended:
+    if not world.job.spec.scheduling.release_after_seconds or status.retry_time or world.is_attended:
         return False
-    if status.wait is None or status.wait.kind is not WaitKind.INTERVENTION or status.reason in SCHEDULING_REASONS:
-        return False
-    blocker = status.release.blocker if status.release else None
-    if blocker is not None and blocker.reason == plan.reason:
-        timeout_seconds = min(timeout_seconds, RETRY_TIMEOUT_SECONDS)
-    return seconds_since(status.wait.since, world.now) >= timeout_seconds
+    is_scheduled = plan.reason not in SCHEDULING_REASONS and status.reason not in SCHEDULING_REASONS
+    return is_scheduled and plan.is_waiting_for(WaitKind.INTERVENTION)
+
+
+def _describe_progress(world: World, problem: Problem) -> str:
+    """Name the point of its start at which the blocked pod stands. Causes differ too much between pods to compare."""
+    if world.job.status.ranks_started:
+        return RESTORE
+    slot = problem.slot or 0
+    if (report := world.reports.get(slot)) is not None and report.preparation is not None:
+        return f"preparation: {report.preparation.detail}"
+    pod = world.current_pods.get(slot)
+    return "" if pod is None else f"pod: {pod.init_container or pod.phase}"
+
+
+def _get_timeout_seconds(world: World, problem: Problem, reached: str) -> float:
+    timeout_seconds = world.job.spec.scheduling.release_after_seconds
+    last = world.job.status.release
+    if (
+        last is not None
+        and last.blocker is not None
+        and (last.blocker.reason, last.reached) == (problem.reason, reached)
+    ):
+        return min(timeout_seconds, RETRY_TIMEOUT_SECONDS)
+    return timeout_seconds
+
+
+def _measure_blocked_seconds(world: World) -> float:
+    """Return how long the job has been blocked, or 0 without evidence that it still is."""
+    status = world.job.status
+    if status.wait is None or status.wait.kind is not WaitKind.INTERVENTION:
+        return 0.0
+    if not status.ranks_started:
+        return seconds_since(status.wait.since, world.now) if is_idle(world) else 0.0
+    # The ranks of other pods cannot train without this one. A restore that is only slow is no evidence.
+    reports = [agent.report for agent in world.slot_agents.values() if agent.fresh]
+    restoring = [
+        report for report in reports if (report.attempt, report.state) == (status.attempt, AgentState.RESTORING)
+    ]
+    return max((report.restore_wait.denied_seconds for report in restoring if report.restore_wait), default=0.0)
 
 
 def _holds_all_capacity(world: World) -> bool:
@@ -79,9 +129,20 @@ def _holds_all_capacity(world: World) -> bool:
 
 def is_idle(world: World) -> bool:
     """Return whether it is known that no rank is running and that no image, code or data is being downloaded."""
-    if world.reconnecting or world.is_pulling_again or any(_may_be_pulling(world, pod) for pod in world.active_pods):
+    if world.reconnecting or world.is_pulling_again:
         return False
-    return all(agent.report.state is AgentState.QUIESCED for agent in world.slot_agents.values() if agent.fresh)
+    if any(pod.is_initializing or _may_be_pulling(world, pod) for pod in world.active_pods):
+        return False
+    reports = [agent.report for agent in world.slot_agents.values() if agent.fresh]
+    preparations = [report.preparation for report in reports if report.preparation is not None]
+    return not _may_be_downloading(preparations) and all(report.state is AgentState.QUIESCED for report in reports)
+
+
+def _may_be_downloading(preparations: list[Preparation]) -> bool:
+    """Return whether a preparation advances, or the problem may be over because all pods are trying again."""
+    if any(preparation.problem is None for preparation in preparations):
+        return True
+    return bool(preparations) and all(preparation.message for preparation in preparations)
 
 
 def _may_be_pulling(world: World, pod: Pod) -> bool:
@@ -99,16 +160,34 @@ def _may_have_only_copy(world: World) -> bool:
     """Return whether a save could end with the pods. While the job is blocked, its agents upload what they can."""
     status = world.job.status
     last_start_at = parse_time(status.last_start_time) if status.last_start_time else None
-    may_have_run_ranks = last_start_at is not None and any(
-        pod.created_at is None or pod.created_at <= last_start_at for pod in world.active_pods
-    )
+    used_pods = [
+        pod
+        for pod in world.active_pods
+        if last_start_at is not None and (pod.created_at is None or pod.created_at <= last_start_at)
+    ]
     # The exception for a job's last restart does not apply, because a release is no restart.
-    if may_have_run_ranks and not may_release_pods(world, update_status(status, failures_without_progress=0)):
+    if used_pods and not may_release_pods(world, update_status(status, failures_without_progress=0)):
         return True
-    return assess_checkpoint(world, StopCause.SHORTAGE).outcome is not StopResult.SAVED
+    outcome = assess_checkpoint(world, StopCause.SHORTAGE).outcome
+    if outcome is StopResult.IMPOSSIBLE:
+        return _may_have_complete_save(world, used_pods)
+    return outcome is StopResult.PENDING
 
 
-def begin_backoff(world: World, blocker: Problem | None = None) -> Plan:
+def _may_have_complete_save(world: World, used_pods: list[Pod]) -> bool:
+    """Return whether the pods may hold all parts of a save that is newer than the store's."""
+    status = world.job.status
+    heard = {uid for uid, agent in world.agents.items() if agent.fresh}
+    if any(pod.phase != "Pending" and pod.uid not in heard for pod in used_pods):
+        return True
+    reports = {**world.handoff_reports, **world.terminating_reports, **world.reports}
+    if world.job.capabilities.has_checkpoint_directory and any(report.upload.pending for report in reports.values()):
+        return True  # Many scripts write the whole save in one pod.
+    stored_step = status.last_committed.step if status.last_committed else -1
+    return any(snapshot.step > stored_step for snapshot in find_usable_snapshots(status, reports, world.job.nodes))
+
+
+def begin_backoff(world: World, blocker: Problem | None = None, reached: str = "") -> Plan:
     """Delete the job's pods, and choose when it asks for new ones. Without a `blocker`, the job lacks capacity."""
     job = world.job
     count = (job.status.release.count if job.status.release else 0) + 1
@@ -124,6 +203,7 @@ def begin_backoff(world: World, blocker: Problem | None = None) -> Plan:
         restart_request=job.restart_request,
         retry_time=retry_time,
         blocker=blocker,
+        reached=reached,
     )
     return replace(_keep_released(world, release), urgent=True)
 
@@ -179,6 +259,14 @@ def track_release(world: World, plan: Plan) -> Plan:
     status = plan.status
     if status.release is None:
         return plan
-    if status.ranks_started or status.state in TERMINAL or world.job.spec.run_policy.suspend:
+    if _has_passed_blocker(world, status) or status.state in TERMINAL or world.job.spec.run_policy.suspend:
         return replace(plan, status=update_status(status, release=None))
     return replace(plan, status=update_status(status, problem=status.problem or status.release.blocker))
+
+
+def _has_passed_blocker(world: World, status: JobStatus) -> bool:
+    """Return whether the ranks may start, and every pod has restored its checkpoint if that was denied before."""
+    if not status.ranks_started or status.release is None or status.release.reached != RESTORE:
+        return status.ranks_started
+    launched = [report for report in world.attempt_reports if report.state in LAUNCHED_STATES]
+    return len(launched) == world.job.nodes

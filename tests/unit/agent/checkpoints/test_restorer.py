@@ -10,7 +10,7 @@ import pytest
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints import restorer
 from ciuic_agent.checkpoints.restorer import Restorer
-from ciuic_store.backends.base import StoreError, StoreUnreachableError
+from ciuic_store.backends.base import StoreError, StoreRejectedError, StoreUnreachableError
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.snapshots.memory_tier import MemoryTierFull
 from tools.processes.waiting import eventually
@@ -35,6 +35,23 @@ async def test_transient_error_is_reported_as_a_delay(monkeypatch: pytest.Monkey
 
         await eventually("the restore finishes", is_restored)
         assert restore.get_delay(time.monotonic()) is None
+
+
+@pytest.mark.parametrize("error", [StoreRejectedError("denied"), StoreUnreachableError("outage")])
+async def test_only_a_current_denial_is_reported_as_one(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+    monkeypatch.setattr(restorer, "RETRY_SECONDS", 0.0)
+    tries: list[float] = []
+    with ThreadPoolExecutor(1) as threads:
+        restore = Restorer(threads, lambda: tries.append(time.monotonic()))
+
+        def has_tried_twice() -> bool:
+            restore.start(CheckpointId(10, 1), lambda: error, lambda: True)
+            return len(tries) >= 2
+
+        await eventually("the restore is tried again", has_tried_twice)
+        current, later = restore.get_delay(tries[-1]), restore.get_delay(tries[-1] + 60)
+        assert current is not None and (current.denied_seconds > 0) == isinstance(error, StoreRejectedError)
+        assert later is not None and later.denied_seconds == 0
 
 
 @pytest.mark.parametrize("slow_step", ["prepare", "complete"])

@@ -100,6 +100,18 @@ def test_init_container_error_is_parsed_until_it_succeeds() -> None:
     assert read_error({"terminated": {"exitCode": 0}}) == read_error({"running": {}}) == ""
 
 
+def test_only_a_healthy_init_container_is_initializing() -> None:
+    def is_initializing(policy: str = "", **fields: object) -> bool:
+        spec = {"initContainers": [{"name": "init", "restartPolicy": policy}]}
+        statuses = {"initContainerStatuses": [container("init", **fields)]}
+        return parse_pod(pod(spec=spec, status=statuses)).pod.is_initializing
+
+    assert is_initializing(state={"running": {}})
+    assert not is_initializing("Always", state={"running": {}})
+    assert not is_initializing(state={"running": {}}, lastState={"terminated": {"exitCode": 1}})
+    assert not is_initializing(state={"terminated": {"exitCode": 0}})
+
+
 def test_unschedulable_message_is_parsed() -> None:
     condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/1 nodes: cpu"}
     assert parse_pod(pod(status={"conditions": [condition]})).pod.unschedulable == "0/1 nodes: cpu"

@@ -316,11 +316,23 @@ class TestStartupWarnings:
             type="Warning", reason=reason, message=message, last_timestamp=NOW - timedelta(seconds=seconds_ago)
         )
 
-    async def test_image_pull_supersedes_an_earlier_warning(self) -> None:
+    @pytest.mark.parametrize(
+        ("error", "progress"), [("NetworkNotReady", "Pulling"), ("FailedAttachVolume", "SuccessfulAttachVolume")]
+    )
+    @pytest.mark.parametrize("seconds_ago", [50, 51])
+    async def test_progress_supersedes_an_earlier_error(self, error: str, progress: str, seconds_ago: int) -> None:
         sources = self.waiting()
-        pulls = PodEvent(reason="Pulling", message="a large image", last_timestamp=NOW - timedelta(seconds=50))
-        sources.warnings = (self.warning("NetworkNotReady", "cni", 51), pulls)
+        advances = PodEvent(reason=progress, message="", last_timestamp=NOW - timedelta(seconds=50))
+        sources.warnings = (self.warning(error, "not yet", seconds_ago), advances)
         assert (await sources.collect()).world.startup_warnings == {}
+
+    @pytest.mark.parametrize("reason", ["FailedToRetrieveImagePullSecret", "DNSConfigForming", "SomethingNew"])
+    @pytest.mark.parametrize("is_blocked", [False, True])
+    async def test_tolerated_warning_is_no_error_and_hides_none(self, reason: str, is_blocked: bool) -> None:
+        sources = self.waiting()
+        sources.warnings = (*(sources.warnings if is_blocked else ()), self.warning(reason, "tolerated", 1))
+        warnings = (await sources.collect()).world.startup_warnings
+        assert list(warnings.values()) == ["FailedMount: no configmap helo"] * is_blocked
 
     @pytest.mark.parametrize(("failed_seconds_ago", "is_pulling"), [(51, True), (49, False)])
     async def test_new_pull_is_seen_behind_an_old_error(self, failed_seconds_ago: int, is_pulling: bool) -> None:
