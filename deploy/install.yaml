@@ -847,7 +847,8 @@ spec:
                               rule: self.startsWith('http://') || self.startsWith('https://')
                           utilization:
                             type: string
-                            description: A query for the job's GPU utilization in percent, for example `avg(DCGM_FI_DEV_GPU_UTIL{pod=~"myjob-.*"})`.
+                            description: A query for the job's GPU utilization in percent, for example `avg(DCGM_FI_DEV_GPU_UTIL{exported_pod=~"myjob-.*"})`.
+                              If Prometheus scrapes the exporter with `honorLabels`, the label is `pod`.
                             minLength: 1
                             maxLength: 1024
                           freeMemory:

@@ -221,7 +221,7 @@ GPU_MEMORY_ERROR = Signature(
     _RESET_GPU,
     pattern=r"uncorrectable ECC error",
     symptom="`uncorrectable ECC error encountered`",
-    xids=(48, 95, 140),
+    xids=(48, 95, 140, 156),
     log_rule=_CUDA_RULE,
 )
 GPU_MISSING = Signature(
@@ -250,6 +250,7 @@ GPU_REMAP_FAILED = Signature(
     Text("A GPU has faulty memory that it cannot replace.", "GPU 存在无法替换的故障显存。"),
     Text("Ask the vendor to test or replace the GPU.", "请联系厂商检测或更换该 GPU。"),
     symptom="The GPU probe reads a failed row remap",
+    xids=(64,),
 )
 NVLINK_ERROR = Signature(
     "NvLinkError",
@@ -258,7 +259,7 @@ NVLINK_ERROR = Signature(
     _RESET_GPU,
     pattern=r"uncorrectable NVLink error",
     symptom="`uncorrectable NVLink error detected during the execution`",
-    xids=(74, 136),
+    xids=(74, 136, 155),
     log_rule=_CUDA_RULE,
 )
 GPU_FIRMWARE_ERROR = Signature(

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from msgspec.structs import asdict, replace
 from pynvml import NVMLError
 
-from ciuic_agent.health.gpu_selection import Gpu, list_visible_gpus
+from ciuic_agent.health.gpu_selection import Gpu, list_instance_ids, list_visible_gpus
 from ciuic_agent.health.nvml import LOST_XID, GpuState, Nvml, Xid
 from ciuic_agent.threads import BackgroundCall, Worker
 from ciuic_api.wire.messages import GpuFault, GpuUsage
@@ -38,6 +38,14 @@ def track_activity(previous: GpuUsage, sample: GpuUsage, elapsed_seconds: float)
     if min(previous.busy_percent, sample.busy_percent) >= BUSY_PERCENT:
         return replace(sample, busy_seconds=round(previous.busy_seconds + elapsed_seconds, 1))
     return sample
+
+
+def is_neighbors_error(event: Xid, gpus: list[Gpu]) -> bool:
+    """Return whether an XID is known to be confined to a MIG instance that is not the job's."""
+    if event.instance is None:
+        return False
+    own = [instance for gpu in gpus if gpu.number == event.gpu for instance in list_instance_ids(gpu)]
+    return bool(own) and event.instance not in own
 
 
 class GpuMonitor:
@@ -127,7 +135,8 @@ class GpuMonitor:
         try:
             nvml = self._nvml = Nvml()
             while True:
-                self._indexes = [gpu.number for gpu in self._find_gpus()]
+                gpus = self._find_gpus()
+                self._indexes = [gpu.number for gpu in gpus]
                 states = self._run_query(lambda: self._read_states(nvml))
                 self._update_usage(states)
                 self._update_faults(states)
@@ -135,7 +144,7 @@ class GpuMonitor:
                 event = self._run_query(lambda: nvml.wait_for_xid(int(POLL_SECONDS * 1000)))
                 if event is None and time.monotonic() - started_at < POLL_SECONDS / 2:
                     time.sleep(POLL_SECONDS)  # the wait returns early if a GPU is lost or does not support events
-                if event is not None:
+                if event is not None and not self._run_query(partial(is_neighbors_error, event, gpus)):
                     self._record_xid(event)
                     self._update_faults(states)  # report now, because the next query may hang after this error
         except NVMLError as error:

@@ -47,6 +47,20 @@ def list_visible_gpus(environ: Mapping[str, str]) -> list[Gpu]:
     return gpus
 
 
+def list_instance_ids(gpu: Gpu) -> list[int]:
+    """Return the IDs of a GPU's MIG instances that the job may use. A container sees only its own."""
+    ids = []
+    with suppress(NVMLError):
+        if gpu.uuid.startswith("MIG-"):
+            return [pynvml.nvmlDeviceGetGpuInstanceId(pynvml.nvmlDeviceGetHandleByUUID(gpu.uuid))]
+        parent = pynvml.nvmlDeviceGetHandleByIndex(gpu.number)
+        for index in range(pynvml.nvmlDeviceGetMaxMigDeviceCount(parent)):
+            with suppress(NVMLError):  # The indexes have gaps.
+                device = pynvml.nvmlDeviceGetMigDeviceHandleByIndex(parent, index)
+                ids.append(pynvml.nvmlDeviceGetGpuInstanceId(device))
+    return ids
+
+
 class GuestGpus:
     """The GPUs of a guest. A command may choose any of the machine's, so its workers report which ones they use."""
 

@@ -16,6 +16,8 @@ from ciuic_api.wire.messages import GpuUsage, Throttle
 
 LOST_XID = 79
 """The driver reports this XID when a GPU has fallen off the bus."""
+NO_INSTANCE = 0xFFFFFFFF
+"""An event has this instance ID if it concerns the whole GPU."""
 RECOVERY_ACTION_FIELD = 230
 """This is NVML_FI_DEV_GET_GPU_RECOVERY_ACTION. Axolotl pins a version of nvidia-ml-py that lacks the name."""
 UNAVAILABLE_GPU_ERRORS = (pynvml.NVML_ERROR_GPU_IS_LOST, pynvml.NVML_ERROR_RESET_REQUIRED, pynvml.NVML_ERROR_UNKNOWN)
@@ -36,6 +38,8 @@ class Xid:
 
     gpu: int
     number: int
+    instance: int | None = None
+    """The ID of the MIG instance to which the error is confined."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,7 +76,8 @@ class Nvml:
         if event.eventType != pynvml.nvmlEventTypeXidCriticalError:
             return None
         indexes = {_get_address(device): index for index, device in self._devices.items()}
-        return Xid(indexes.get(_get_address(event.device), 0), event.eventData)
+        instance = None if event.gpuInstanceId == NO_INSTANCE else event.gpuInstanceId
+        return Xid(indexes.get(_get_address(event.device), 0), event.eventData, instance)
 
     def _open_device(self, index: int) -> Any:
         """Subscribe to a GPU's errors and return its handle, or None if the GPU is unavailable."""

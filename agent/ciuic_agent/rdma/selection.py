@@ -93,6 +93,9 @@ def select_ports(inventory: Inventory, require: bool) -> Preflight:
     gid_choice = _choose_gid_index(usable, inventory)
     findings += gid_choice.findings
     variables += gid_choice.variables
+    if _has_only_ipv6(usable, inventory):
+        reason = "the RoCE ports have only IPv6 addresses, and NCCL searches for IPv4 by default"
+        variables.append(Variable(name="NCCL_IB_ADDR_FAMILY", value="AF_INET6", reason=reason))
     if "NCCL_DEBUG" not in inventory.settings:
         variables += [
             Variable(name="NCCL_DEBUG", value="INFO", reason="makes NCCL report which transport it uses"),
@@ -112,14 +115,12 @@ def _select_harmful(
 ) -> dict[str, PreflightProblem]:
     """Return the problems that cost bandwidth or can fail the job, even if all pods have them.
 
-    Most nodes have unconnected ports and a slower port for management, which are no problem.
+    Most nodes have unconnected ports, and others for management and storage, which are no problem.
     """
-    harmful = {}
-    for port in ports:
-        is_tried_by_nccl = is_users_choice and port.state == "ACTIVE"
-        if port.name in problems and (is_tried_by_nccl or _adds_bandwidth(port, usable)):
-            harmful[port.name] = problems[port.name]
-    return harmful
+    faulty = [port for port in ports if port.name in problems]
+    missed = _select_missed(faulty, usable)
+    tried_by_nccl = [port for port in faulty if is_users_choice and port.state == "ACTIVE"]
+    return {port.name: problems[port.name] for port in faulty if port in missed or port in tried_by_nccl}
 
 
 def _find_unselected(ports: Sequence[Port], usable: Sequence[Port], pattern: str) -> dict[str, PreflightProblem]:
@@ -129,14 +130,28 @@ def _find_unselected(ports: Sequence[Port], usable: Sequence[Port], pattern: str
     problem = make_warning(
         "RdmaPortNotSelected",
         f"NCCL_IB_HCA is {pattern:.200}, which leaves out ports that are as fast as the selected ones",
-        "remove the variable, or name only the ports that are not for training, as in NCCL_IB_HCA=^=mlx5_8",
+        "add those that are for training; if all serve storage, exclude them instead, as in NCCL_IB_HCA=^=mlx5_8",
     )
-    return {port.name: problem for port in ports if not matches_hca(port, pattern) and _adds_bandwidth(port, usable)}
+    layers = {port.link_layer for port in usable}
+    omitted = [port for port in ports if port.link_layer in layers and not matches_hca(port, pattern)]
+    return {port.name: problem for port in _select_missed(omitted, usable)}
 
 
-def _adds_bandwidth(port: Port, usable: Sequence[Port]) -> bool:
-    """Return whether a port is connected, and at least as fast as the slowest one in use."""
-    return port.state != "DOWN" and port.gigabits_per_second >= min(used.gigabits_per_second for used in usable)
+def _select_missed(unused: Sequence[Port], usable: Sequence[Port]) -> list[Port]:
+    """Return the unused ports that are probably for training.
+
+    Storage ports can be as fast, but they are fewer, or have another link layer with no more bandwidth in total.
+    """
+    rates = [port.gigabits_per_second for port in usable]
+    fast = [port for port in unused if port.state != "DOWN" and port.gigabits_per_second >= min(rates)]
+
+    def is_for_training(layer: str) -> bool:
+        unused_rates = [port.gigabits_per_second for port in fast if port.link_layer == layer]
+        if any(port.link_layer == layer for port in usable):
+            return len(unused_rates) >= len(rates)
+        return sum(unused_rates) > sum(rates)
+
+    return [port for port in fast if is_for_training(port.link_layer)]
 
 
 def matches_hca(port: Port, pattern: str) -> bool:
@@ -214,6 +229,15 @@ def _find_gid_index(port: Port, inventory: Inventory) -> int | None:
         if _is_routable(gid) and str(gid.address.ipv4_mapped or gid.address) in inventory.addresses:
             return index
     return None
+
+
+def _has_only_ipv6(ports: Sequence[Port], inventory: Inventory) -> bool:
+    """Return whether NCCL has to search for the GIDs of RoCE ports, and none of them has an IPv4 address of the pod."""
+    if inventory.settings.get("NCCL_IB_GID_INDEX", "").isdecimal():
+        return False
+    roce = [port for port in ports if port.link_layer == "Ethernet"]
+    gids = [port.gids[index] for port in roce if (index := _find_gid_index(port, inventory)) is not None]
+    return bool(gids) and all(gid.address.ipv4_mapped is None for gid in gids)
 
 
 def _has_sparse_gids(port: Port) -> bool:
@@ -301,7 +325,7 @@ def _group_problems(problems: Mapping[str, PreflightProblem]) -> list[PreflightP
 
 def _explain_no_device(inventory: Inventory, pattern: str) -> PreflightProblem:
     if inventory.ports:
-        remedy = f"remove it, or choose from {', '.join(port.name for port in inventory.ports)}"
+        remedy = f"choose the ports for training from {', '.join(port.name for port in inventory.ports)}"
         return make_warning("RdmaDeviceMissing", f"NCCL_IB_HCA is {pattern:.200}, which selects no port", remedy)
     remedy = (
         "check that the node's RDMA driver is loaded and that the resource or claim in network.rdma provides a device"

@@ -56,7 +56,9 @@ class LoadQueries(Schema):
     ]
     """The URL of a Prometheus server that the training pods can reach."""
     utilization: Query
-    """A query for the job's GPU utilization in percent, for example `avg(DCGM_FI_DEV_GPU_UTIL{pod=~"myjob-.*"})`."""
+    """A query for the job's GPU utilization in percent, for example
+    `avg(DCGM_FI_DEV_GPU_UTIL{exported_pod=~"myjob-.*"})`. If Prometheus scrapes the exporter with `honorLabels`, the
+    label is `pod`."""
     free_memory: Query
     """A query for the lowest percentage of free memory among the job's GPUs."""
 

@@ -80,7 +80,7 @@ int nvmlEventSetWait_v2(void *set, event_data *event, unsigned milliseconds) {
             if (is_absent(index)) return 999;
             else if (!is_xid_delivered(index)) {
                 delivered[index] = written;
-                *event = (event_data){(void *)(long)(index + 1), XID, gpus[index].xid, 0, 0};
+                *event = (event_data){(void *)(long)(index + 1), XID, gpus[index].xid, ~0u, ~0u};
                 return 0;
             }
     }

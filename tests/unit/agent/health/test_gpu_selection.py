@@ -6,7 +6,9 @@ import pynvml
 import pytest
 
 from ciuic_agent.bootstrap import hide_unassigned_gpus
-from ciuic_agent.health.gpu_selection import list_visible_gpus
+from ciuic_agent.health.gpu import is_neighbors_error
+from ciuic_agent.health.gpu_selection import Gpu, list_visible_gpus
+from ciuic_agent.health.nvml import Xid
 
 UUIDS = ("GPU-aa", "GPU-bb", "GPU-cc")
 
@@ -39,6 +41,31 @@ def test_variables_select_gpus(monkeypatch: pytest.MonkeyPatch, environ: dict[st
     for name, function in functions.items():
         monkeypatch.setattr(pynvml, f"nvml{name}", function)
     assert [gpu.number for gpu in list_visible_gpus(environ)] == numbers
+
+
+@pytest.mark.parametrize(
+    ("uuid", "visible", "ignored"),
+    [("GPU-aa", {2: "MIG-5"}, [3]), ("MIG-5", {0: "MIG-3", 2: "MIG-5"}, [3]), ("GPU-aa", {}, [])],
+)
+def test_xid_of_a_mig_neighbor_is_ignored(
+    monkeypatch: pytest.MonkeyPatch, uuid: str, visible: dict[int, str], ignored: list[int]
+) -> None:
+    def open_instance(parent: str, index: int) -> str:
+        if index not in visible:
+            raise pynvml.NVMLError(pynvml.NVML_ERROR_NOT_FOUND)
+        return visible[index]
+
+    functions = {
+        "DeviceGetHandleByIndex": UUIDS.__getitem__,
+        "DeviceGetHandleByUUID": str,
+        "DeviceGetMaxMigDeviceCount": lambda parent: 7,
+        "DeviceGetMigDeviceHandleByIndex": open_instance,
+        "DeviceGetGpuInstanceId": lambda device: int(device.removeprefix("MIG-")),
+    }
+    for name, function in functions.items():
+        monkeypatch.setattr(pynvml, f"nvml{name}", function)
+    gpus = [Gpu(0, "", uuid, 0)]
+    assert [instance for instance in (None, 3, 5) if is_neighbors_error(Xid(0, 48, instance), gpus)] == ignored
 
 
 def test_ranks_of_a_privileged_pod_get_only_its_assigned_gpus() -> None:

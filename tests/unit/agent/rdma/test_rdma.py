@@ -50,7 +50,8 @@ def roce(address: str, is_v2: bool = True) -> Port:
         ([IB, OTHER], {"NCCL_IB_HCA": "^=mlx5_10"}, [], {}),
         ([IB, replace(OTHER, gigabits_per_second=25)], ONLY_FIRST, [], {}),
         ([roce("::ffff:10.0.0.1"), replace(roce("fe80::1"), device="mlx5_2")], {}, ["RdmaGidMissing"], ONLY_OTHER),
-        ([roce("fd00::1")], {}, [], {}),
+        ([roce("fd00::1")], {}, [], {"NCCL_IB_ADDR_FAMILY": "AF_INET6"}),
+        ([roce("fd00::1")], {"NCCL_IB_ADDR_FAMILY": "AF_INET6"}, [], {}),
         ([IB, DOWN], {}, [], ONLY_FIRST),
         ([IB, DOWN], ONLY_FIRST, [], {}),
         ([IB, DOWN], {"NCCL_IB_HCA": "mlx5_1"}, [], {}),
@@ -58,10 +59,10 @@ def roce(address: str, is_v2: bool = True) -> Port:
         ([DOWN], {"NCCL_IB_DISABLE": "0"}, ["RdmaUnavailable", "RdmaPortDown"], {}),
         ([IB, replace(OTHER, gigabits_per_second=100)], {}, [], ONLY_FIRST),
         ([IB, replace(OTHER, gigabits_per_second=200)], {}, [], ONLY_FIRST),
-        ([roce("::ffff:10.0.0.1"), IB], {}, ["RdmaPortMismatch"], ONLY_FIRST),
+        ([roce("::ffff:10.0.0.1"), IB], {}, [], ONLY_FIRST),
         ([roce("::ffff:10.0.0.2")], {}, ["RdmaUnavailable", "RdmaGidMissing"], DISABLED),
         ([roce("::ffff:10.0.0.1", is_v2=False)], {}, ["RdmaUnavailable", "RdmaGidMissing"], DISABLED),
-        ([IB, roce("fe80::1")], {}, ["RdmaGidMissing"], ONLY_FIRST),
+        ([IB, roce("fe80::1")], {}, [], ONLY_FIRST),
         ([IB, roce("fe80::1")], {"NCCL_IB_HCA": "mlx5"}, ["RdmaGidMissing"], {}),
         ([replace(IB, gigabits_per_second=25), roce("fe80::1")], {}, ["RdmaGidMissing"], ONLY_FIRST),
         ([TWO_GIDS], {"NCCL_IB_GID_INDEX": "1"}, ["RdmaGidIndexInvalid"], {}),
@@ -88,6 +89,25 @@ def test_storage_port_never_displaces_the_compute_ports(layer: str, rate: int, i
         replace(POD, ports=[*compute, replace(OTHER, link_layer=layer, gigabits_per_second=rate)]), True
     )
     assert result.port_megabits_per_second == (200_000,) * 8 + (rate * 1000,) * is_used
+
+
+@pytest.mark.parametrize("storage", [OTHER, roce("::ffff:10.0.0.1"), roce("fe80::1")])
+@pytest.mark.parametrize(("selected", "codes"), [(0, []), (8, []), (4, ["RdmaPortNotSelected"])])
+def test_storage_ports_cause_no_warning_but_half_of_the_training_ports_do(
+    storage: Port, selected: int, codes: list[str]
+) -> None:
+    ports = [replace(IB if index < 8 else storage, device=f"mlx5_{index}") for index in range(10)]
+    settings = {"NCCL_IB_HCA": "=" + ",".join(port.device for port in ports[:selected])} if selected else {}
+    findings = select_ports(replace(POD, ports=ports, settings=settings), require=True).findings
+    assert [finding.code for finding in findings] == codes
+    assert not any("remove" in finding.remedy for finding in findings)
+
+
+@pytest.mark.parametrize(("with_address", "codes"), [(8, []), (4, ["RdmaGidMissing"])])
+def test_roce_storage_ports_need_no_address(with_address: int, codes: list[str]) -> None:
+    addresses = ["::ffff:10.0.0.1"] * with_address + ["fe80::1"] * (10 - with_address)
+    ports = [replace(roce(address), device=f"mlx5_{index}") for index, address in enumerate(addresses)]
+    assert [finding.code for finding in select_ports(replace(POD, ports=ports), require=True).findings] == codes
 
 
 @pytest.mark.parametrize(

@@ -81,7 +81,7 @@ def get_warning(plan: Plan) -> str:
     return get_warning_text(plan.status, "GpuFault")
 
 
-@pytest.mark.parametrize("xid", [46, 48, 62, 74, 79, 95, 109, 110, 119, 120, 136, 140, 143, 158])
+@pytest.mark.parametrize("xid", [46, 48, 62, 64, 74, 79, 95, 109, 110, 119, 120, 136, 140, 143, 155, 156, 158])
 def test_xid_that_requires_a_reset_or_reboot_is_fatal(xid: int) -> None:
     report = training_report(1, gpu_faults=(GpuFault(gpu=3, xid=31, recovery=1), GpuFault(gpu=3, xid=xid, recovery=1)))
     notice = gpu_faults.describe_failed_gpu(report)
