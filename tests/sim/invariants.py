@@ -222,7 +222,10 @@ class InvariantChecker:
             for uid, actor in cluster.actors.items()
             if not actor.gone and not cluster.pods[uid].deleting and uid in world.agents and world.agents[uid].fresh
         ]
-        if any(actor.ranks is not None and actor.ranks.alive for actor in actors):
+        is_denied = cluster.store.denies_reads and any(
+            actor.delayed_since is not None and actor.ranks is None for actor in actors
+        )
+        if not is_denied and any(actor.ranks is not None and actor.ranks.alive for actor in actors):
             raise Violation(f"ranks are still running: {plan.message}")
         pulling = [pod.name for pod in world.active_pods if pod.node is not None and pod.phase == "Pending"]
         if is_release and pulling and not cluster.image_unavailable:

@@ -15,6 +15,7 @@ from ciuic_operator.model.world import World
 from tests.sim.actions import advance_clock, delete_pod, has_reached_step, wait_until
 from tests.sim.cluster import Operator, make_spec
 from tests.sim.kueue import QueuedCluster
+from tests.support import builders
 
 TIMEOUT_SECONDS = 120
 OUTAGE = Finding(cause="The store answers with 503.")
@@ -112,8 +113,12 @@ def test_long_pull_and_wait_for_nodes_release_nothing() -> None:
     "fault",
     [
         {"image_unavailable": True},
-        {"pull_seconds": 10**4, "pod_fields": {"waiting_reason": "CreateContainerConfigError"}},
-        {"pull_seconds": 10**4, "event": 'FailedMount: secret "keys" not found'},
+        {"image_unavailable": True, "pod_fields": {"waiting_reason": "CreateContainerConfigError"}},
+        {
+            "image_unavailable": True,
+            "pod_fields": {"waiting_reason": "ContainerCreating"},
+            "event": "FailedMount: no Secret",
+        },
         {"report_fields": preparing(problem=OUTAGE)},
     ],
 )
@@ -174,6 +179,16 @@ def test_denied_restore_is_released_even_if_other_ranks_wait(lost_slots: tuple[i
     status = cluster.status
     assert status.restored is not None
     assert (status.restored.step, status.restarts.total, status.release) == (step, restarts, None)
+
+
+def test_denied_restore_of_a_script_is_released() -> None:
+    checkpoint = {"path": "s3://ckpt/runs", "run": "team/tiny", "directory": "/output"}
+    scheduling = {"releaseAfterSeconds": TIMEOUT_SECONDS}
+    spec = builders.spec(2, command=["python", "train.py"], checkpoint=checkpoint, scheduling=scheduling)
+    cluster = QueuedCluster(seed=1, spec=spec, script_steps=10**6)
+    cluster.has_lasting_fault = True
+    deny_restore(cluster, (0, 1))
+    assert measure_holding_seconds(cluster) <= TIMEOUT_SECONDS
 
 
 def test_slow_restore_is_never_released() -> None:
