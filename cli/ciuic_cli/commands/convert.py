@@ -1,4 +1,4 @@
-"""The `convert` subcommand, which turns PyTorchJob manifests into DeepSeekJobs."""
+"""The `convert` subcommand, which turns other controllers' training jobs into DeepSeekJobs."""
 
 import shlex
 import sys
@@ -9,29 +9,39 @@ import typer
 
 from ciuic_api.spec.loader import dump_document, load_documents
 from ciuic_cli.common.console import print_hint, print_warning
-from ciuic_cli.migration.job import convert_job
+from ciuic_cli.migration.job import convert_job, is_convertible
+from ciuic_cli.migration.train_job import RUNTIME_KINDS
 from deepseekjob.errors import ClientError
 from deepseekjob.manifests.validation import read_file, validate_job
 
 
 def convert_file(
-    file: Annotated[Path, typer.Argument(help="YAML file with one or more PyTorchJobs, or - for standard input.")],
+    file: Annotated[Path, typer.Argument(help="YAML file with jobs and their runtimes, or - for standard input.")],
     entrypoint: Annotated[str, typer.Option(help="The image's ENTRYPOINT, for containers without a command.")] = "",
 ) -> None:
-    """Convert PyTorchJobs to DeepSeekJobs and list what could not be carried over. No cluster is needed."""
+    """Convert PyTorchJobs, TrainJobs, JobSets and Volcano jobs to DeepSeekJobs.
+
+    Warnings list what could not be carried over. No cluster is needed.
+    """
     try:
         default_command = shlex.split(entrypoint)
     except ValueError as error:
         raise ClientError(f"--entrypoint is {entrypoint}; close its quotes") from error
     documents = _read_objects(file)
-    if not any(map(_is_pytorch_job, documents)):
-        raise ClientError(f"{file} contains no PyTorchJob; other kinds cannot be converted")
+    if not any(map(is_convertible, documents)):
+        raise ClientError(
+            f"{file} contains no PyTorchJob, TrainJob, JobSet or Volcano job; other kinds cannot be converted"
+        )
     texts = []
-    for document in documents:
-        if not _is_pytorch_job(document):
-            texts.append(dump_document(document))
+    for number, document in enumerate(documents, 1):
+        if not is_convertible(document):
+            if not (isinstance(document, dict) and document.get("kind") in RUNTIME_KINDS):
+                texts.append(dump_document(document))
             continue
-        job, notes = convert_job(document, default_command)
+        try:
+            job, notes = convert_job(document, default_command, documents)
+        except ClientError as error:
+            raise ClientError(f"{file}, object {number}: {error}") from error
         notes += validate_job(job, f"the job converted from {file}")
         for note in notes:
             print_warning(f"{job['metadata']['name']}: {note}")
@@ -50,12 +60,8 @@ def _read_objects(file: Path) -> list[Any]:
     objects = []
     for document in documents:
         match document:
-            case {"kind": "List" | "PyTorchJobList", "items": list(items)}:
+            case {"kind": str(kind), "items": list(items)} if kind.endswith("List"):
                 objects += items
             case _:
                 objects.append(document)
     return objects
-
-
-def _is_pytorch_job(document: Any) -> bool:
-    return isinstance(document, dict) and document.get("kind") == "PyTorchJob"

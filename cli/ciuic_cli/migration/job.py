@@ -1,6 +1,7 @@
-"""Converts a PyTorchJob to a DeepSeekJob. Functions append to `notes` whatever the user should review."""
+"""Converts a job of any kind to a DeepSeekJob. Functions append to `notes` whatever the user should review."""
 
 from collections.abc import Sequence
+from typing import Any
 
 from ciuic_api import API_VERSION, KIND
 from ciuic_api.launchers import find_launcher
@@ -10,8 +11,11 @@ from ciuic_api.schedulers.kueue import LABEL_QUEUE
 from ciuic_api.spec.watchdog import MAX_RESTARTS
 from deepseekjob.errors import ClientError
 
-from .command import FIRST_POD_HOST, find_process_count, rewrite_arguments
-from .source import Json, Metadata, Spec, parse_pytorch_job
+from .command import build_host_pattern, find_process_count, rewrite_arguments
+from .job_set import JobSet, read_job_set
+from .pytorch_job import read_pytorch_job
+from .references import list_index_variables, report_references
+from .source import Json, Metadata, Source
 from .template import (
     JOB_QUEUE_KEYS,
     convert_metadata,
@@ -22,53 +26,82 @@ from .template import (
     preserve_pod_behavior,
     remove_managed_fields,
 )
+from .train_job import read_train_job
+from .volcano_job import read_volcano_job
 
-REPLICAS = "spec.pytorchReplicaSpecs"
 OMISSION_REASONS = {
-    "spec.elasticPolicy.": "the number of pods is fixed, and the operator sets up the rendezvous",
-    "spec.runPolicy.schedulingPolicy": "a PodGroup always covers all pods and their resources",
+    ".elasticPolicy": "the number of pods is fixed, and the operator sets up the rendezvous",
+    ".schedulingPolicy": "a PodGroup always covers all pods and their resources",
+    ".minAvailable": "a PodGroup always covers all pods and their resources",
+    ".backoffLimit": "the watchdog restarts all ranks after a failure, up to watchdog.restarts.max times",
+    ".policies": "the watchdog restarts all ranks after a failure, and the job is complete when all have succeeded",
+    ".volumes": "add the volumes and their mounts to podTemplate",
+    "Overrides": "add these settings to podTemplate",
     "": "DeepSeekJob has no such setting",
 }
-"""Explains why a field is not carried over. The first key that is a prefix of the field's path applies."""
+"""Explains why a field is not carried over. The first key that is part of the field's path applies."""
 
 
-def convert_job(document: Json, entrypoint: Sequence[str] = ()) -> tuple[Json, list[str]]:
+def is_convertible(document: Any) -> bool:
+    """Return whether an object is of a kind that has a reader."""
+    match document:
+        case {"kind": "PyTorchJob" | "TrainJob" | "JobSet"}:
+            return True
+        case {"kind": "Job", "apiVersion": str(version)}:
+            return version.startswith("batch.volcano.sh/")
+    return False
+
+
+def convert_job(document: Json, entrypoint: Sequence[str] = (), objects: Sequence[Any] = ()) -> tuple[Json, list[str]]:
     """Return a DeepSeekJob manifest and notes on what was changed or could not be carried over.
 
-    `entrypoint` is the command of a training container that has none. Raises ClientError if the manifest is invalid.
+    `entrypoint` is the command of a training container that has none, and `objects` may have a TrainJob's runtime.
+    Raises ClientError if the manifest is invalid or has no equivalent.
     """
-    source = parse_pytorch_job(document)
     notes: list[str] = []
+    source = _read_source(document, objects, notes)
     metadata = _convert_job_metadata(source.metadata, notes)
-    templates = _parse_templates(source.spec, entrypoint, notes)
+    templates = _parse_templates(source, entrypoint, notes)
     template = next(iter(templates.values()))
     container = get_trainer(template)
     accelerator, devices = find_accelerator(container, notes)
-    ranks = _count_ranks(source.spec, container, devices)
+    ranks = _count_ranks(source, container, devices)
     for candidate in templates.values():
+        if source.scheduler_name:
+            candidate["spec"].setdefault("schedulerName", source.scheduler_name)
         remove_managed_fields(candidate, notes)
-    _compare_templates(templates, notes)
+    _compare_templates(source, templates, notes)
     preserve_pod_behavior(template["spec"], container, notes)
-    spec = {"nodes": _count_pods(source.spec), "ranksPerNode": ranks, **accelerator, "image": container.pop("image")}
-    spec |= _extract_command(source.spec, container, ranks, notes)
-    spec |= _convert_policies(source.spec, notes)
-    spec |= _convert_scheduling(source.spec, template["spec"])
+    nodes = sum(role.pods for role in source.roles)
+    spec = {"nodes": nodes, "ranksPerNode": ranks, **accelerator, "image": container.pop("image")}
+    spec |= _extract_command(source, container, ranks, notes)
+    spec |= _convert_policies(source)
+    spec |= _convert_scheduling(source, template["spec"])
     if LABEL_QUEUE in metadata["labels"] and spec.get("runPolicy", {}).pop("suspend", False):
-        notes.append(
-            "spec.runPolicy.suspend was removed: the job waits for Kueue without it, and Kueue does not reset it."
-        )
+        notes.append("suspend was removed: the job waits for Kueue without it, and Kueue does not reset it.")
     spec["podTemplate"] = template
-    for path, value in flatten_fields(spec, "spec"):
-        if host := FIRST_POD_HOST.search(str(value)):
-            notes.append(f"{path} refers to {host[0]}, but pods have no DNS names. Use MASTER_ADDR in the command.")
-    _report_omissions(source.spec, notes)
+    notes += report_references(spec, build_host_pattern((role.name for role in source.roles), r"\d+"))
+    for path in source.omissions:
+        reason = next(reason for part, reason in OMISSION_REASONS.items() if part in path)
+        notes.append(f"{path} was not carried over: {reason}.")
     return {"apiVersion": API_VERSION, "kind": KIND, "metadata": metadata, "spec": spec}, list(dict.fromkeys(notes))
+
+
+def _read_source(document: Json, objects: Sequence[Any], notes: list[str]) -> Source:
+    match document["kind"]:
+        case "PyTorchJob":
+            return read_pytorch_job(document, notes)
+        case "TrainJob":
+            return read_train_job(document, objects, notes)
+        case "JobSet":
+            return read_job_set(JobSet.parse(document, "the JobSet"), "spec", notes)
+    return read_volcano_job(document, notes)
 
 
 def _convert_job_metadata(source: Metadata, notes: list[str]) -> Json:
     name = source.name or source.generate_name.rstrip("-")
     if not name:
-        raise ClientError("metadata.name of the PyTorchJob is missing; add it")
+        raise ClientError("metadata.name is missing; add it")
     if not source.name:
         notes.append(f"metadata.generateName became the name {name}, because a job finds its checkpoints by name.")
     notes += [
@@ -84,56 +117,65 @@ def _convert_job_metadata(source: Metadata, notes: list[str]) -> Json:
     return metadata
 
 
-def _parse_templates(source: Spec, entrypoint: Sequence[str], notes: list[str]) -> dict[str, Json]:
-    """Return the pod template of each replica type that has pods, with the master first and the commands rewritten."""
+def _parse_templates(source: Source, entrypoint: Sequence[str], notes: list[str]) -> dict[str, Json]:
+    """Return the pod template of each role that has pods, with that of rank 0 first and the commands rewritten."""
+    roles = [role for role in source.roles if role.pods]
+    if not roles:
+        raise ClientError("the job has no replicas; give it at least one pod")
+    if len({role.name for role in roles}) < len(roles):
+        raise ClientError("two of the job's pod templates have the same name; rename one")
+    first_host = build_host_pattern((role.name for role in source.roles), "0")
+    is_index_node_rank = len(roles) == 1 and source.has_unique_indexes
     templates = {}
-    for role in sorted(source.pytorch_replica_specs, key=str.lower):
-        replica = source.pytorch_replica_specs[role]
-        path = f"{REPLICAS}.{role}"
-        if role.lower() not in ("master", "worker"):
-            raise ClientError(f"{path} is an unknown replica type; use Master or Worker")
-        if not replica.replicas:
-            continue
-        templates[role] = parse_template(replica.template, f"{path}.template", notes)
-        container = get_trainer(templates[role])
+    for role in roles:
+        templates[role.name] = parse_template(role, source.container, notes)
+        container = get_trainer(templates[role.name])
         command = container.get("command") or entrypoint
         if not command:
             raise ClientError(
-                f"{path} has no command, and a DeepSeekJob cannot read it from the image; look up the ENTRYPOINT or CMD"
-                f" with `docker inspect {container['image']}` and pass it, for example --entrypoint 'python train.py'"
+                f"{role.path} has no command, and a DeepSeekJob cannot read it from the image; look up the ENTRYPOINT"
+                f" or CMD with `docker inspect {container['image']}` and pass it, for example"
+                " --entrypoint 'python train.py'"
             )
         original = [*command, *container.get("args", ())]
-        rewritten = rewrite_arguments(original, _find_world_size(source))
+        index_variables = list_index_variables(container) if is_index_node_rank else []
+        rewritten = rewrite_arguments(original, first_host, index_variables, source.world_size)
         if rewritten != original:
             notes.append("The command was changed to get its node rank, job size or master address from the operator.")
         container["command"] = rewritten[: len(command)]
         container["args"] = rewritten[len(command) :]
-    if not templates:
-        raise ClientError(f"{REPLICAS} has no replicas; add a Master or a Worker")
     return templates
 
 
-def _compare_templates(templates: dict[str, Json], notes: list[str]) -> None:
-    master, *workers = (dict(flatten_fields(template, "template")) for template in templates.values())
-    notes += [
-        f"Master and Worker differ in {path}. All pods now use the Master's setting."
-        for worker in workers
-        for path in master | worker
-        if str(master.get(path)) != str(worker.get(path))
-    ]
+def _compare_templates(source: Source, templates: dict[str, Json], notes: list[str]) -> None:
+    """Report how the roles differ from the first. Raises ClientError if they may not be ranks of one training."""
+    first, *others = templates
+    kept = dict(flatten_fields(templates[first], "template"))
+    for name in others:
+        if not source.is_one_training and _get_program(templates[name]) != _get_program(templates[first]):
+            raise ClientError(
+                f"{first} and {name} have different images or commands, but all pods of a DeepSeekJob run the same;"
+                " give both one command that reads NODE_RANK, or remove the one that does not train"
+            )
+        dropped = dict(flatten_fields(templates[name], "template"))
+        notes += [
+            f"{first} and {name} differ in {path}. All pods now use the setting of {first}."
+            for path in kept | dropped
+            if str(kept.get(path)) != str(dropped.get(path))
+        ]
 
 
-def _count_pods(source: Spec) -> int:
-    return sum(replica.replicas for replica in source.pytorch_replica_specs.values())
+def _get_program(template: Json) -> list[str]:
+    container = get_trainer(template)
+    return [container["image"], *container["command"], *container["args"]]
 
 
-def _count_ranks(source: Spec, container: Json, devices: int | None) -> int:
+def _count_ranks(source: Source, container: Json, devices: int | None) -> int:
     """Return the number of ranks per pod from the most specific setting that is a number."""
     env = {entry["name"]: entry.get("value") for entry in container.get("env", ())}
     candidates = (
         find_process_count([*container["command"], *container["args"]]),
-        source.elastic_policy.n_proc_per_node,
-        source.nproc_per_node,
+        source.processes,
         env.get("PET_NPROC_PER_NODE"),
         env.get("NPROC_PER_NODE"),
         devices,
@@ -141,19 +183,11 @@ def _count_ranks(source: Spec, container: Json, devices: int | None) -> int:
     for text in map(str, candidates):
         if text.isdecimal() and int(text):
             return int(text)
-    return 1
+    return source.cpu_processes
 
 
-def _find_world_size(source: Spec) -> int | None:
-    """Return Kubeflow's WORLD_SIZE if a numeric nprocPerNode makes it differ from ours, which is the number of pods."""
-    processes = str(source.nproc_per_node)
-    if processes.isdecimal() and int(processes) > 1:
-        return _count_pods(source) * int(processes)
-    return None
-
-
-def _extract_command(source: Spec, container: Json, ranks: int, notes: list[str]) -> Json:
-    """Move the command from the container to fields of the job spec that run it once per pod, as Kubeflow does."""
+def _extract_command(source: Source, container: Json, ranks: int, notes: list[str]) -> Json:
+    """Move the command from the container to fields of the job spec that run it once per pod, as before."""
     command = container.pop("command")
     args = container.pop("args")
     has_launcher = find_launcher([*command, *args]) is not None
@@ -165,8 +199,8 @@ def _extract_command(source: Spec, container: Json, ranks: int, notes: list[str]
             f"The command runs once per pod and must start {ranks} ranks."
             " If it trains in a single process, set ranksPerNode: 1."
         )
-    if not has_launcher and (world_size := _find_world_size(source)):
-        command = ["env", f"WORLD_SIZE={world_size}", *command]
+    if not has_launcher and source.world_size:
+        command = ["env", f"WORLD_SIZE={source.world_size}", *command]
         notes.append(
             "The command now starts with env, which sets WORLD_SIZE to the number of ranks, as Kubeflow does with"
             " nprocPerNode. Update it if you change nodes or ranksPerNode."
@@ -177,68 +211,25 @@ def _extract_command(source: Spec, container: Json, ranks: int, notes: list[str]
     return fields
 
 
-def _convert_policies(source: Spec, notes: list[str]) -> Json:
-    policy = source.run_policy
-    copied = {"suspend", "active_deadline_seconds", "ttl_seconds_after_finished", "clean_pod_policy"}
-    if policy.clean_pod_policy == "None":
-        copied.remove("clean_pod_policy")
-        notes.append(
-            "spec.runPolicy.cleanPodPolicy None was removed: the default keeps the logs and releases the GPUs."
-        )
+def _convert_policies(source: Source) -> Json:
     fields: Json = {}
-    if run_policy := policy.model_dump(by_alias=True, exclude_none=True, include=copied):
+    if run_policy := {name: value for name, value in source.run_policy.items() if value is not None}:
         fields["runPolicy"] = run_policy
-    pod_restarts = policy.backoff_limit
-    worker_restarts = source.elastic_policy.max_restarts
-    if pod_restarts is not None:
-        # Each start of a pod has its own restarts by torchrun.
-        restarts = min((pod_restarts + 1) * ((worker_restarts or 0) + 1) - 1, MAX_RESTARTS)
-        fields["watchdog"] = {"restarts": {"max": restarts}}
-        notes.append(
-            f"spec.runPolicy.backoffLimit became watchdog.restarts.max, which allows {restarts} restarts. The count"
-            " starts again after each newer checkpoint."
-        )
-    elif worker_restarts is not None:
-        fields["watchdog"] = {"restarts": {"max": min(worker_restarts, MAX_RESTARTS)}}
-        notes.append(
-            "spec.elasticPolicy.maxRestarts became watchdog.restarts.max, which counts restarts without progress."
-        )
+    if source.restarts is not None:
+        fields["watchdog"] = {"restarts": {"max": min(source.restarts, MAX_RESTARTS)}}
     return fields
 
 
-def _convert_scheduling(source: Spec, pod: Json) -> Json:
+def _convert_scheduling(source: Source, pod: Json) -> Json:
     """Return the job spec fields for a gang scheduler, and set the pods' priority class.
 
     A queue alone means Volcano.
     """
-    policy = source.run_policy.scheduling_policy
-    if policy.priority_class:
-        pod.setdefault("priorityClassName", policy.priority_class)
+    if source.priority_class:
+        pod.setdefault("priorityClassName", source.priority_class)
     scheduler = GANG_SCHEDULERS_BY_POD_NAME.get(pod.get("schedulerName", ""))
-    if policy.queue:
-        return {"scheduling": {"gangScheduler": scheduler or "Volcano", "queue": policy.queue}}
+    if source.queue:
+        return {"scheduling": {"gangScheduler": scheduler or "Volcano", "queue": source.queue}}
     if scheduler:
         return {"scheduling": {"gangScheduler": scheduler}}
     return {}
-
-
-def _report_omissions(source: Spec, notes: list[str]) -> None:
-    paths = [
-        *source.list_other_fields("spec"),
-        *source.elastic_policy.list_other_fields("spec.elasticPolicy"),
-        *source.run_policy.list_other_fields("spec.runPolicy"),
-        *source.run_policy.scheduling_policy.list_other_fields("spec.runPolicy.schedulingPolicy"),
-    ]
-    for role, replica in source.pytorch_replica_specs.items():
-        paths += replica.list_other_fields(f"{REPLICAS}.{role}")
-        paths += replica.template.list_other_fields(f"{REPLICAS}.{role}.template")
-        if replica.restart_policy != "OnFailure":
-            notes.append(
-                f"restartPolicy {replica.restart_policy} was not carried over:"
-                " the watchdog restarts all ranks after a failure."
-            )
-    if source.nproc_per_node == "cpu":
-        notes.append("spec.nprocPerNode cpu was not carried over: set ranksPerNode to the number of processes per pod.")
-    for path in paths:
-        reason = next(reason for prefix, reason in OMISSION_REASONS.items() if path.startswith(prefix))
-        notes.append(f"{path} was not carried over: {reason}.")

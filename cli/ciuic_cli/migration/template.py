@@ -1,4 +1,4 @@
-"""Converts the pod template of a PyTorchJob. Functions append to `notes` whatever the user should review."""
+"""Converts a pod template. Functions append to `notes` whatever the user should review."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -16,12 +16,12 @@ from ciuic_api.schedulers.kueue import (
 from ciuic_api.spec.pod.validation import find_template_errors
 from deepseekjob.errors import ClientError
 
-from .source import Json, Metadata, Template
+from .source import Json, Metadata, Role
 
-SOURCE_CONTAINER = "pytorch"
+RENDEZVOUS_PREFIXES = ("PET_RDZV_", "PET_MASTER_", "PET_NODE_RANK")
 DEFAULT_GRACE_SECONDS = 30
 GENERATED_ANNOTATION = "kubectl.kubernetes.io/last-applied-configuration"
-QUEUE_DOMAINS = (*LABEL_DOMAINS, "scheduling.x-k8s.io")
+QUEUE_DOMAINS = (*LABEL_DOMAINS, "scheduling.x-k8s.io", "jobset.sigs.k8s.io")
 JOB_QUEUE_KEYS = (LABEL_QUEUE, LABEL_PRIORITY_CLASS, LABEL_MAX_SECONDS, PROVISIONING_PREFIX)
 """Keys that begin with one of these have the same meaning on a DeepSeekJob."""
 UNSUPPORTED_POD_FIELDS = {
@@ -47,8 +47,12 @@ def convert_metadata(metadata: Metadata, queue_keys: tuple[str, ...], notes: lis
     return result
 
 
-def parse_template(source: Template, path: str, notes: list[str]) -> Json:
-    """Validate a pod template and rename its training container. Raises ClientError."""
+def parse_template(role: Role, container_name: str | None, notes: list[str]) -> Json:
+    """Validate a pod template and rename its training container. Raises ClientError.
+
+    Among several containers, that is the one named `container_name`, or the first if that is None.
+    """
+    source, path = role.template, role.path
     metadata = convert_metadata(source.metadata, tuple(TOPOLOGY_ANNOTATIONS.values()), notes)
     template = {"metadata": metadata, "spec": source.spec}
     if not metadata:
@@ -56,7 +60,13 @@ def parse_template(source: Template, path: str, notes: list[str]) -> Json:
     if error := next(find_template_errors(template, path), None):
         raise ClientError(error)
     containers = {container["name"]: container for container in source.spec.get("containers", ())}
-    name = next(iter(containers)) if len(containers) == 1 else SOURCE_CONTAINER
+    name = next(iter(containers), CONTAINER)
+    if len(containers) != 1 and container_name:
+        name = container_name
+    elif len(containers) > 1:
+        notes.append(f"The first container, {name}, is taken to train. If another one does, move it to the top.")
+    if name != CONTAINER and CONTAINER in containers:
+        raise ClientError(f"{path}.spec.containers has {CONTAINER} beside the training container {name}; rename it")
     if "image" not in containers.get(name, {}):
         raise ClientError(f"{path}.spec.containers has no container named {name} with an image; add one")
     containers[name]["name"] = CONTAINER
@@ -81,7 +91,7 @@ def remove_managed_fields(template: Json, notes: list[str]) -> None:
             notes.append(f"The pod's {field} was removed: {reason}.")
     for container in pod["containers"]:
         for entry in list(container.get("env", ())):
-            if entry["name"] in RESERVED_ENV or entry["name"].startswith(("PET_RDZV_", "PET_MASTER_")):
+            if entry["name"] in RESERVED_ENV or entry["name"].startswith(RENDEZVOUS_PREFIXES):
                 container["env"].remove(entry)
                 notes.append(
                     f"The variable {entry['name']} was removed: the operator sets up the ranks and their rendezvous."

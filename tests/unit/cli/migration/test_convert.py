@@ -107,6 +107,17 @@ def test_remaining_host_name_is_reported() -> None:
     assert "env[HEAD].value refers to sft-master-0" in note
 
 
+def test_label_of_the_old_controller_is_reported() -> None:
+    index = {"fieldRef": {"fieldPath": "metadata.labels['training.kubeflow.org/replica-index']"}}
+    pod = replica(2, command=["python", "a.py", "part$(INDEX)"], env=[{"name": "INDEX", "valueFrom": index}])
+    alone, notes = convert_job(manifest(None, pod))
+    assert alone["spec"]["command"][-1] == "part$(NODE_RANK)"
+    assert "env[INDEX].valueFrom.fieldRef.fieldPath refers to training.kubeflow.org/replica-index" in notes[-1]
+    after_master, (note,) = convert_job(manifest(pod | {"replicas": 1}, pod))
+    assert after_master["spec"]["command"][-1] == "part$(INDEX)", "the first worker has index 0 and node rank 1"
+    assert note == notes[-1]
+
+
 def test_pod_settings_with_other_defaults_keep_their_effect() -> None:
     volume = {"name": "shm", "emptyDir": {"medium": "Memory"}}
     settings = {"serviceAccountName": "sft", "terminationGracePeriodSeconds": 120, "volumes": [volume]}
