@@ -45,6 +45,7 @@ nav:
           - Recipes for DeepSeek models: guides/recipes.md
           - Use the tricks from the articles: guides/articles.md
           - Manage jobs and get results: guides/manage-jobs.md
+          - Plain kubectl and pipelines: guides/pipelines.md
           - Troubleshooting: guides/diagnose.md
       - Your own script:
           - Protect your own script: guides/own-script.md
@@ -128,6 +129,7 @@ nav:
           - zh/guides/recipes.md
           - zh/guides/articles.md
           - zh/guides/manage-jobs.md
+          - zh/guides/pipelines.md
           - zh/guides/diagnose.md
       - 你自己的脚本:
           - zh/guides/own-script.md

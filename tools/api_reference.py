@@ -134,7 +134,7 @@ def reasons_markdown() -> str:
             _render_table(head, [_build_reason_row(reason) for reason in WARNINGS]),
             "## Conditions\n",
             "`status.conditions` shows the state to `kubectl wait` and to"
-            " [GitOps tools](../cluster/operations.md#helm-flux-and-argo-cd).\n",
+            " [GitOps tools](../guides/pipelines.md#helm-flux-and-argo-cd).\n",
             _render_table(("Condition", "True in these states"), conditions),
             "Three conditions do not follow from the state. For example, use"
             " `kubectl wait dsj NAME --for=condition=CheckpointHealthy`.\n",
