@@ -9,4 +9,4 @@ metadata:
 spec:
   nodes: 2
   accelerator: cpu # nvidia for GPUs
-  training: {steps: 1000} # a tiny model on the bundled sample text
+  training: {steps: 1000, export: {}} # trains a tiny model on the bundled sample text, and exports it
