@@ -1,6 +1,7 @@
 """The alert receivers of a local run."""
 
 import json
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -30,8 +31,15 @@ class LocalSender(AlertSender):
         return self._secrets
 
     def put(self, alert: Alert) -> None:
-        cause = alert.cause and localize_commands(alert.cause)
-        super().put(replace(alert, is_local=True, cause=cause, remedy=alert.remedy and localize_commands(alert.remedy)))
+        super().put(_localize(alert))
+
+    def set_open(self, namespace: str, job: str, alerts: Sequence[Alert], seconds: float) -> None:
+        super().set_open(namespace, job, [_localize(alert) for alert in alerts], seconds)
+
+
+def _localize(alert: Alert) -> Alert:
+    cause = alert.cause and localize_commands(alert.cause)
+    return replace(alert, is_local=True, cause=cause, remedy=alert.remedy and localize_commands(alert.remedy))
 
 
 def read_senders(file: Path) -> list[AlertSender]:

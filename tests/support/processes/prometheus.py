@@ -30,7 +30,7 @@ def install_prometheus() -> Path:
 
 
 @contextmanager
-def run_alertmanager(directory: Path, webhook_url: str) -> Iterator[str]:
+def run_alertmanager(directory: Path, webhook_url: str, port: int | None = None) -> Iterator[str]:
     """Run an Alertmanager that forwards every alert to a webhook at once, and yield its URL."""
     packages.ensure(Layout.from_environment(), {"prometheus-alertmanager": "prometheus-alertmanager"})
     configuration = {
@@ -38,7 +38,7 @@ def run_alertmanager(directory: Path, webhook_url: str) -> Iterator[str]:
         "receivers": [{"name": "oncall", "webhook_configs": [{"url": f"{webhook_url}/oncall"}]}],
     }
     command = ["prometheus-alertmanager", f"--storage.path={directory / 'alertmanager'}", "--cluster.listen-address="]
-    with _run_server(command, configuration, directory / "alertmanager.yml") as url:
+    with _run_server(command, configuration, directory / "alertmanager.yml", port) as url:
         yield url
 
 
@@ -58,8 +58,10 @@ def call_api(url: str, path: str, parameters: dict[str, Any]) -> Any:
 
 
 @contextmanager
-def _run_server(command: Sequence[str], configuration: dict[str, Any], file: Path) -> Iterator[str]:
-    (port,) = free_ports(1)
+def _run_server(
+    command: Sequence[str], configuration: dict[str, Any], file: Path, port: int | None = None
+) -> Iterator[str]:
+    port = port or free_ports(1)[0]
     file.write_text(yaml.safe_dump(configuration))
     url = f"http://127.0.0.1:{port}"
     log_file = file.with_suffix(".log")

@@ -1,12 +1,14 @@
 """Routes alerts for persisted status changes to their receivers without blocking reconciliation.
 
-The first status observed for a job raises no alerts, so a restarted operator does not repeat them. If the operator is
-killed between a status write and delivery, the alert is lost, but the event and status remain.
+The first status observed for a job raises no alerts, so a restarted operator does not repeat them, except for the open
+ones that Alertmanager needs. If the operator is killed between a status write and delivery, the alert is lost, but the
+event and status remain.
 """
 
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from datetime import datetime
@@ -14,13 +16,14 @@ from datetime import datetime
 import aiohttp
 
 from ciuic_api.spec.alerts import AlertRoute
+from ciuic_api.status.job import TERMINAL
 from ciuic_operator.model.receivers import ReceiverType
-from ciuic_operator.model.status import is_blocked
+from ciuic_operator.model.status import is_blocked, seconds_since
 from ciuic_operator.model.world import Job
 
-from .model import Alert
+from .model import FINISHED_JOB_LIFETIME, Alert
 from .sender import AlertSender
-from .triggers import detect_alerts, resolve_open_alerts
+from .triggers import detect_alerts, list_open_alerts, resolve_open_alerts
 
 log = logging.getLogger(__name__)
 
@@ -38,12 +41,25 @@ class AlertDispatcher:
         previous = self._observed.get(job.uid)
         self._observed[job.uid] = job
         self._resolutions.pop(job.uid, None)
-        if previous is None or previous.status == job.status:
+        if previous is not None and previous.status != job.status:
+            for sender, alert in self._route(job, detect_alerts(job, previous.status, self._now())):
+                sender.put(alert)
+            if is_blocked(previous.status) and not is_blocked(job.status):
+                self._withdraw(job.uid)
+        if previous != job:
+            self._update_open_alerts(job)
+
+    def _update_open_alerts(self, job: Job) -> None:
+        """Make the repeats follow the job itself, so that they are right after a restart or an edit of its routes."""
+        senders = [sender for sender in self._senders.values() if sender.needs_repeats]
+        if not senders:
             return
-        for sender, alert in self._route(job, detect_alerts(job, previous.status, self._now())):
-            sender.put(alert)
-        if is_blocked(previous.status) and not is_blocked(job.status):
-            self._withdraw(job.uid)
+        seconds = math.inf
+        if job.status.state in TERMINAL and job.status.completion_time is not None:
+            seconds = FINISHED_JOB_LIFETIME.total_seconds() - seconds_since(job.status.completion_time, self._now())
+        routed = self._route(job, list_open_alerts(job, self._now()))
+        for sender in senders:
+            sender.set_open(job.namespace, job.name, [alert for target, alert in routed if target is sender], seconds)
 
     def retire(self, job_uid: str) -> None:
         """Keep only the resolutions that the deletion of a finished job will send."""

@@ -2,13 +2,16 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cached_property
 from itertools import zip_longest
 
 from ciuic_api.reasons import Alerting, Reason, Severity
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.status.resume import ResumeResult
+
+FINISHED_JOB_LIFETIME = timedelta(hours=24)
+"""The open alerts of a finished job, such as Failed, end in Alertmanager this long after the job."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,6 +65,10 @@ class Alert:
         if isinstance(self.kind, Reason):
             return self.kind.entry.alert is not Alerting.ONCE
         return self.kind in (AlertKind.RESTARTING, AlertKind.WAITING, AlertKind.FAILED)
+
+    @property
+    def is_open(self) -> bool:
+        return self.is_resolvable and not self.resolved
 
     @property
     def lost_steps(self) -> int | None:

@@ -21,6 +21,8 @@ MAX_AGE_SECONDS = 3600.0
 """Alerts that remain undelivered for this long are dropped."""
 BACKOFF_SECONDS = (5.0, 300.0)
 """The initial and maximum retry delay. A longer Retry-After from the server is honored up to MAX_AGE_SECONDS."""
+REJECTION_DELAYS_SECONDS = (10.0, 60.0, 180.0, 420.0)
+"""An alert is retried after these delays if its rejection may be temporary, as when a bot blocks a busy sender."""
 
 
 @dataclass(frozen=True)
@@ -30,6 +32,8 @@ class Entry:
     due_at: float
     isolated: bool = False
     """The alert was part of a rejected message and is retried without the alerts of other namespaces."""
+    rejections: int = 0
+    """How often the alert was rejected. If it was, the later alerts of its namespace also wait for `due_at`."""
 
 
 @dataclass(frozen=True)
@@ -95,17 +99,24 @@ class AlertQueue:
         """Return the seconds until the next message is due, or None if no alerts are queued."""
         if not self._pending:
             return None
-        return max(0.0, self._not_before - now, min(entry.due_at for entry in self._pending) - now)
+        holds = self._find_holds()
+        due_at = min(max(entry.due_at, holds.get(entry.alert.namespace, 0.0)) for entry in self._pending)
+        return max(0.0, self._not_before - now, due_at - now)
+
+    def _find_holds(self) -> dict[str, float]:
+        """Return when each namespace with a rejected alert may send again."""
+        return {entry.alert.namespace: entry.due_at for entry in self._pending if entry.rejections}
 
     def take(self, now: float, *, last: bool = False) -> Batch:
         """Remove and return the alerts for the next message. With `last`, nothing is held back."""
         unexpired = [entry for entry in self._pending if now - entry.put_at <= MAX_AGE_SECONDS]
         self._drop(len(self._pending) - len(unexpired))
+        held = {namespace for namespace, due_at in self._find_holds().items() if due_at > now}
         retried_namespace = next((entry.alert.namespace for entry in unexpired if entry.isolated), None)
         ready: list[Entry] = []
         deferred: list[Entry] = []
         for entry in unexpired:
-            too_early = _is_delayed(entry.alert) and entry.due_at > now
+            too_early = entry.alert.namespace in held or (_is_delayed(entry.alert) and entry.due_at > now)
             out_of_turn = retried_namespace not in (None, entry.alert.namespace)
             if (too_early or out_of_turn) and not last:
                 deferred.append(entry)
@@ -132,17 +143,23 @@ class AlertQueue:
         wait = backoff_seconds(self._failures, *BACKOFF_SECONDS)
         self._not_before = now + max(wait, min(retry_after_seconds, MAX_AGE_SECONDS))
 
-    def mark_rejected(self, batch: Batch, now: float) -> None:
-        """Handle a message that the server rejected permanently.
+    def mark_rejected(self, batch: Batch, now: float, *, may_be_temporary: bool = False) -> None:
+        """Handle a message that the server rejected. Its alerts are dropped, at once or after a few more tries.
 
         One tenant's text can cause a rejection, for example through a content filter. A message with several namespaces
         is therefore retried once per namespace, and a rejection never increases the shared backoff.
         """
         if len({alert.namespace for alert in batch.alerts}) > 1:
             self._pending = [replace(entry, isolated=True) for entry in batch.entries] + self._pending
-            self._enforce_limit()
         else:
-            self._drop(len(batch.entries))
+            delays = REJECTION_DELAYS_SECONDS if may_be_temporary else ()
+            retried = [entry for entry in batch.entries if entry.rejections < len(delays)]
+            self._drop(len(batch.entries) - len(retried))
+            due_at = now + max((delays[entry.rejections] for entry in retried), default=0.0)
+            self._pending[:0] = [
+                Entry(entry.alert, entry.put_at, due_at, rejections=entry.rejections + 1) for entry in retried
+            ]
+        self._enforce_limit()
         self._not_before = now + WINDOW_SECONDS
 
     def _enforce_limit(self) -> None:

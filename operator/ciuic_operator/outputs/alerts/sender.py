@@ -3,9 +3,10 @@
 import asyncio
 import contextlib
 import logging
+import math
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Protocol
@@ -14,9 +15,10 @@ import aiohttp
 
 from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.aio.tasks import wait_for_event
-from ciuic_operator.model.receivers import Receiver
+from ciuic_operator.model.receivers import Receiver, ReceiverType
 from ciuic_operator.outputs.alerts.formats.http import DeliveryResult, DeliveryStatus, Request, Response
 
+from . import repeats
 from .formats import FORMATS
 from .model import Alert, Message
 from .queue import AlertQueue
@@ -29,6 +31,12 @@ MAX_RESPONSE_BYTES = 4096
 """At most this many bytes of a receiver's response are read."""
 MAX_ERROR_CHARACTERS = 200
 """An error message quotes at most this many characters of a receiver's response."""
+REPEATS_PER_MESSAGE = 64
+ACTIONS = {
+    DeliveryStatus.RETRY: "will retry",
+    DeliveryStatus.UNKNOWN: "will retry a few times",
+    DeliveryStatus.REJECTED: "will not retry",
+}
 
 
 class DeliveryMetrics(Protocol):
@@ -47,6 +55,8 @@ class AlertSender:
         self._metrics = metrics
         self._now = now
         self._queue = AlertQueue()
+        self.needs_repeats = receiver.type is ReceiverType.ALERTMANAGER
+        self._repeats = repeats.RepeatedAlerts()
         self._wakeup = asyncio.Event()
         self._errors = OnceLogger(log)
         self._dropped = 0
@@ -55,20 +65,41 @@ class AlertSender:
 
     def put(self, alert: Alert) -> None:
         self._queue.put(alert, time.monotonic())
+        if self.needs_repeats:
+            self._repeats.put(alert, time.monotonic())
         self._wakeup.set()
+
+    def set_open(self, namespace: str, job: str, alerts: Sequence[Alert], seconds: float) -> None:
+        """Repeat these open alerts of a job for `seconds`, and no others."""
+        self._repeats.set_open(namespace, job, alerts, time.monotonic(), seconds)
 
     def withdraw(self, job_uid: str) -> None:
         self._queue.withdraw(job_uid)
 
     async def run(self, session: aiohttp.ClientSession) -> None:
-        """Send queued alerts as they become due, until the task is canceled."""
+        """Send queued alerts and repeats as they become due, until the task is canceled."""
+        repeat_at = time.monotonic() + repeats.INTERVAL_SECONDS
         while True:
             self._wakeup.clear()
-            wait = self._queue.due_in(time.monotonic())
-            if wait is None or wait > 0:
-                await wait_for_event(self._wakeup, wait)
-            else:
+            now = time.monotonic()
+            wait = self._queue.due_in(now)
+            if now >= repeat_at:
+                await self._repeat(session)
+                repeat_at = time.monotonic() + repeats.INTERVAL_SECONDS
+            elif wait == 0:
                 await self.deliver(session)
+            else:
+                await wait_for_event(self._wakeup, min(wait or math.inf, repeat_at - now))
+
+    async def _repeat(self, session: aiohttp.ClientSession) -> None:
+        alerts = self._repeats.take(time.monotonic())
+        for start in range(0, len(alerts), REPEATS_PER_MESSAGE):
+            part = tuple(alerts[start : start + REPEATS_PER_MESSAGE])
+            message = Message(receiver=self.receiver.name, language=self.receiver.language, alerts=part)
+            result, _ = await self._send(session, message)
+            self._report_result(result)
+            if result.outcome is DeliveryStatus.RETRY:
+                return
 
     async def deliver(self, session: aiohttp.ClientSession, *, last: bool = False) -> None:
         """Send the next batch of alerts as one message. With `last`, include the alerts that are not due yet."""
@@ -93,6 +124,8 @@ class AlertSender:
                     self._queue.mark_failed(batch, time.monotonic(), retry_after_seconds)
                 case DeliveryStatus.REJECTED:
                     self._queue.mark_rejected(batch, time.monotonic())
+                case DeliveryStatus.UNKNOWN:
+                    self._queue.mark_rejected(batch, time.monotonic(), may_be_temporary=True)
             self._report_result(result)
         self._metrics.record_alerts(self.receiver.name, "dropped", self._queue.dropped - self._dropped)
         self._dropped = self._queue.dropped
@@ -122,7 +155,7 @@ class AlertSender:
             self._errors.reset(f"alert delivery to receiver {self.receiver.name} has recovered")
             return
         self._metrics.record_alerts(self.receiver.name, "failed", 1)
-        action = "will retry" if result.outcome is DeliveryStatus.RETRY else "will not retry"
+        action = ACTIONS[result.outcome]
         self._errors.log(f"alert delivery to receiver {self.receiver.name} failed, {action}: {result.error}")
 
 

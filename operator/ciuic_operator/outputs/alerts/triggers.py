@@ -1,6 +1,7 @@
 """Derives alerts from the change between two persisted statuses of a job.
 
-Alerts are edge-triggered, so a restarted operator does not repeat those that its predecessor sent.
+Alerts are edge-triggered, so a restarted operator does not repeat those that its predecessor sent. Only Alertmanager
+also gets the open alerts, which follow from one status.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -107,24 +108,27 @@ def _detect_warning_alerts(before: JobStatus, after: JobStatus, alert: Callable[
             yield alert(kind=reason, reason=str(reason), resolved=True, quiet=quiet, cause=None)
 
 
+def list_open_alerts(job: Job, now: datetime) -> Iterator[Alert]:
+    """Yield the alerts that are firing according to the job's current status."""
+    status = job.status
+    alert = _make_alert_factory(job, now)
+    for reason, alerting in WARNINGS.items():
+        if alerting is not Alerting.ONCE and (warning := find_warning(status, reason)):
+            yield alert(kind=reason, **_get_problem_fields(warning))
+    if is_blocked(status):
+        yield alert(kind=AlertKind.WAITING, **_get_problem_fields(status.problem))
+    if is_restarting(status):
+        yield alert(kind=AlertKind.RESTARTING, **_get_problem_fields(status.last_failure))
+    if status.state is State.FAILED:
+        yield alert(kind=AlertKind.FAILED, **_get_problem_fields(status.problem))
+
+
 def resolve_open_alerts(job: Job, now: datetime) -> Iterator[Alert]:
     """Yield a resolution for every alert of a deleted job that is still firing."""
-    status = job.status
-    policy = job.spec.run_policy
-    kinds: list[AlertKind | Reason] = [
-        reason
-        for reason, alerting in WARNINGS.items()
-        if alerting is not Alerting.ONCE and find_warning(status, reason)
-    ]
-    if is_blocked(status):
-        kinds.append(AlertKind.WAITING)
-    if is_restarting(status):
-        kinds.append(AlertKind.RESTARTING)
-    # A job deleted by its TTL may not have been noticed yet, so its Failed alert keeps firing.
-    if status.state is State.FAILED and policy.ttl_seconds_after_finished is None:
-        kinds.append(AlertKind.FAILED)
-    for kind in kinds:
-        yield _make_alert_factory(job, now)(kind=kind, resolved=True, quiet=True, cause=None)
+    for alert in list_open_alerts(job, now):
+        # A job deleted by its TTL may not have been noticed yet, so its Failed alert keeps firing.
+        if alert.kind is not AlertKind.FAILED or job.spec.run_policy.ttl_seconds_after_finished is None:
+            yield _make_alert_factory(job, now)(kind=alert.kind, resolved=True, quiet=True, cause=None)
 
 
 def _make_alert_factory(job: Job, now: datetime) -> Callable[..., Alert]:

@@ -5,9 +5,9 @@ from datetime import datetime, timedelta
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit
 
-from ciuic_api.reasons import Severity
+from ciuic_api.spec.alerts import AlertKind
 from ciuic_operator.model.status import timestamp
-from ciuic_operator.outputs.alerts.model import Alert, Message
+from ciuic_operator.outputs.alerts.model import FINISHED_JOB_LIFETIME, Alert, Message
 from ciuic_operator.outputs.alerts.redaction import Secrets
 from ciuic_operator.outputs.alerts.render import render_alert
 
@@ -15,14 +15,9 @@ from .http import Request, encode_json
 from .truncation import escape_markdown
 
 PATH = "/api/v2/alerts"
-RESOLVABLE_LIFETIME = timedelta(hours=24)
-"""Firing alerts are never resent, so those that are resolved explicitly need a long expiry time."""
-ONE_SHOT_LIFETIMES = {
-    Severity.CRITICAL: timedelta(hours=1),
-    Severity.WARNING: timedelta(hours=1),
-    Severity.INFO: timedelta(minutes=15),
-}
-"""Alerts without a resolution expire after these times, which exceed Alertmanager's default 5-minute group interval."""
+LIFETIME = timedelta(minutes=10)
+"""A firing alert expires unless it is repeated in this time, which outlasts a restart of the operator and
+Alertmanager's default group interval of 5 minutes."""
 
 
 def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
@@ -56,7 +51,8 @@ def _serialize_alert(alert: Alert, language: str, now: datetime) -> dict[str, An
         "deepseekjob": alert.job,
         "severity": str(firing.severity),
     }
-    lifetime = RESOLVABLE_LIFETIME if alert.is_resolvable else ONE_SHOT_LIFETIMES[alert.severity]
+    # A local run that has failed leaves no process that could repeat its alert.
+    lifetime = FINISHED_JOB_LIFETIME if alert.is_local and alert.kind is AlertKind.FAILED else LIFETIME
     ends_at = alert.at if alert.resolved else max(alert.at, now) + lifetime
     return {
         "labels": labels,

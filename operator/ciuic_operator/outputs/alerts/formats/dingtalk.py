@@ -15,7 +15,7 @@ from .truncation import Content, escape_markdown, fit_message, format_code, form
 
 LIMIT_BYTES = 18_000
 """The text limit leaves a margin below DingTalk's limit of 20,000 bytes per request body."""
-RETRYABLE_CODES = frozenset({-1, 130101, 410100})
+RETRYABLE_CODES = frozenset({-1, 130101, 410100, 660026})
 """These DingTalk error codes mean that the system is busy or the limit of 20 messages per minute was exceeded."""
 
 

@@ -25,6 +25,8 @@ class DeliveryStatus(Enum):
     SENT = "sent"
     RETRY = "later"
     REJECTED = "refused"
+    UNKNOWN = "unknown"
+    """A chat bot has answered with an error code that may be temporary or permanent."""
 
 
 @dataclass(frozen=True)
@@ -68,7 +70,7 @@ def check_error_code(
     # A gateway in front of the bot may return its own error codes.
     if code in retryable_codes or by_status.outcome is DeliveryStatus.RETRY:
         return DeliveryResult(DeliveryStatus.RETRY, error)
-    return DeliveryResult(DeliveryStatus.REJECTED, error)
+    return DeliveryResult(DeliveryStatus.UNKNOWN, error)
 
 
 def _read_error_code(text: str, code_names: tuple[str, ...]) -> int | None:

@@ -19,7 +19,7 @@ from ciuic_api.spec.alerts import AlertRoute
 from ciuic_api.status.job import JobStatus, RestartCounts, State
 from ciuic_operator.model.receivers import Receiver, ReceiverType
 from ciuic_operator.model.world import Job
-from ciuic_operator.outputs.alerts import queue, sender
+from ciuic_operator.outputs.alerts import queue, repeats, sender
 from ciuic_operator.outputs.alerts.dispatcher import AlertDispatcher
 from ciuic_operator.outputs.alerts.formats.http import Request, Response
 from ciuic_operator.outputs.alerts.sender import AlertSender
@@ -37,6 +37,7 @@ SIGNING = "SECabcdef0123"
 def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue, "WINDOW_SECONDS", 0.05)
     monkeypatch.setattr(queue, "BACKOFF_SECONDS", (0.05, 0.2))
+    monkeypatch.setattr(queue, "REJECTION_DELAYS_SECONDS", (0.05, 0.05))
 
 
 @pytest.fixture
@@ -143,14 +144,25 @@ async def test_retry_after_header_is_respected(alerts_dir: Path) -> None:
 
 async def test_rejected_alert_is_dropped_and_mentioned_in_the_next_message(alerts_dir: Path) -> None:
     metrics = Metrics()
-    async with chat_server(Reply(body='{"errcode":93000,"errmsg":"invalid webhook url"}')) as server:
+    async with chat_server(*[Reply(body='{"errcode":93000,"errmsg":"invalid webhook url"}')] * 3) as server:
         alert_sender = make_sender(alerts_dir, ReceiverType.WECOM, server.url, metrics)
         async with delivering(alert_sender):
             alert_sender.put(RESTARTING)
             await eventually("it is refused", lambda: count_alerts(metrics, "dropped") == 1)
             alert_sender.put(FAILED)
             await eventually("the next arrives", lambda: count_alerts(metrics, "sent") == 1)
-    assert len(server.requests) == 2 and "1 earlier alerts could not be delivered" in server.requests[1].raw.decode()
+    assert len(server.requests) == 4 and "1 earlier alerts could not be delivered" in server.requests[3].raw.decode()
+
+
+@pytest.mark.parametrize("kind", [ReceiverType.WECOM, ReceiverType.DINGTALK, ReceiverType.FEISHU])
+async def test_unknown_error_code_does_not_lose_the_alert(alerts_dir: Path, kind: ReceiverType) -> None:
+    metrics = Metrics()
+    async with chat_server(Reply(body='{"errcode":777,"code":777}'), Reply(body='{"errcode":0,"code":0}')) as server:
+        alert_sender = make_sender(alerts_dir, kind, server.url, metrics)
+        async with delivering(alert_sender):
+            alert_sender.put(FAILED)
+            await eventually("it arrives", lambda: count_alerts(metrics, "sent") == 1)
+    assert len(server.requests) == 2 and count_alerts(metrics, "dropped") == 0
 
 
 async def test_hanging_receiver_does_not_block_others(alerts_dir: Path) -> None:
@@ -204,7 +216,7 @@ async def test_no_secret_is_ever_logged(alerts_dir: Path, caplog: pytest.LogCapt
         Reply(status=500, body=f"no robot {KEY} signed by {SIGNING}"),
         Reply(status=500, body=f"{'x' * (sender.MAX_ERROR_CHARACTERS - len(KEY) // 2 - 10)} {KEY}"),
         Reply(status=302, headers={"Location": f"http://127.0.0.1:1/{KEY}"}),
-        Reply(body=f'{{"errcode":45009,"errmsg":"{KEY}"}}'),
+        Reply(body=f'{{"errcode":130101,"errmsg":"{KEY}"}}'),
     )
     async with chat_server(*answers) as server:
         alert_sender = make_sender(alerts_dir, ReceiverType.DINGTALK, server.url)
@@ -298,6 +310,7 @@ def routed(names: list[str], status: JobStatus, when: list[str] | None = None) -
 
 def failing(restarts: int) -> JobStatus:
     failure = {"reason": "RankKilled", "cause": f"rank {restarts}", "slot": 0, "at": "2026-11-30T11:59:00Z"}
+    failure["attempt"] = restarts
     return JobStatus.model_validate(
         {"state": "Restarting", "attempt": restarts + 1, "reason": "RankKilled", "failureHistory": [failure],
          "restarts": {"total": restarts}}
@@ -374,6 +387,35 @@ class TestDispatcher:
             await dispatcher.flush(60.0)
         (alert,) = alertmanager.requests[0].body
         assert alert["labels"]["alertname"] == "DeepSeekJobFailed" and alert["endsAt"] == alert["startsAt"]
+        assert chat.requests == []
+
+    async def test_new_operator_repeats_open_alerts_only_to_alertmanager(
+        self, alerts_dir: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(repeats, "INTERVAL_SECONDS", 0.05)
+
+        def make_failed_job(name: str, at: str) -> Job:
+            status = JobStatus(state=State.FAILED, reason="RestartLimitExceeded", completion_time=at)
+            return replace(routed(["oncall", "am"], status), name=name, uid=name)
+
+        async with chat_server() as chat, chat_server() as alertmanager:
+
+            def list_repeated() -> set[str]:
+                return {alert["labels"]["deepseekjob"] for got in alertmanager.requests[-1:] for alert in got.body}
+
+            async with delivering(
+                make_sender(alerts_dir, ReceiverType.WEBHOOK, chat.url),
+                make_sender(alerts_dir, ReceiverType.ALERTMANAGER, alertmanager.url, name="am"),
+            ) as dispatcher:
+                restarting = replace(routed(["oncall", "am"], failing(1)), name="restarting")
+                dispatcher.observe(restarting)
+                dispatcher.observe(make_failed_job("today", "2026-11-30T01:00:00Z"))
+                dispatcher.observe(make_failed_job("yesterday", "2026-11-29T01:00:00Z"))
+                dispatcher.retire("today")
+                await eventually("they are repeated", lambda: len(alertmanager.requests) > 1)
+                assert list_repeated() == {"restarting", "today"}
+                dispatcher.observe(replace(restarting, spec=routed([], failing(1)).spec))
+                await eventually("a job without routes is left out", lambda: list_repeated() == {"today"})
         assert chat.requests == []
 
     async def test_flush_does_not_wait_for_a_hanging_receiver(

@@ -197,7 +197,7 @@ class TestAlertmanager:
         """Alertmanager sends no notification for an alert that has already expired on arrival."""
         late = replace(COMPLETE, at=NOW - timedelta(minutes=50))
         (alert,) = build_body(ReceiverType.ALERTMANAGER, make_message(late))
-        assert alert["startsAt"] == "2026-11-30T11:10:00Z" and alert["endsAt"] == "2026-11-30T12:15:00Z"
+        assert alert["startsAt"] == "2026-11-30T11:10:00Z" and alert["endsAt"] == "2026-11-30T12:10:00Z"
 
     def test_resolution_has_the_labels_of_the_firing_alert(self) -> None:
         (firing,) = build_body(ReceiverType.ALERTMANAGER, make_message(replace(UPLOADS_RECOVERED, resolved=False)))
@@ -206,17 +206,10 @@ class TestAlertmanager:
         (resolved,) = build_body(ReceiverType.ALERTMANAGER, make_message(replace(FAILED, resolved=True)))
         assert build_body(ReceiverType.ALERTMANAGER, make_message(FAILED))[0]["labels"] == resolved["labels"]
 
-    @pytest.mark.parametrize(
-        ("kind", "end"),
-        [("CheckpointStale", "2026-12-01T12"), ("Failed", "2026-12-01T12"), ("LogRuleTriggered", "2026-11-30T13")],
-    )
-    def test_resolvable_alerts_do_not_expire_early(self, kind: str, end: str) -> None:
-        """An S3 outage can last for hours, so its alert must not expire after one hour."""
-        firing = build_body(
-            ReceiverType.ALERTMANAGER,
-            make_message(replace(FAILED, kind=Reason.parse(kind) if kind in WARNINGS else AlertKind(kind))),
-        )[0]
-        assert firing["endsAt"].startswith(end)
+    @pytest.mark.parametrize(("is_local", "end"), [(False, "2026-11-30T12:10:00Z"), (True, "2026-12-01T12:00:00Z")])
+    def test_alert_expires_soon_unless_nothing_can_repeat_it(self, is_local: bool, end: str) -> None:
+        (firing,) = build_body(ReceiverType.ALERTMANAGER, make_message(replace(FAILED, is_local=is_local)))
+        assert firing["endsAt"] == end
 
     @pytest.mark.parametrize("given", ["http://am:9093", "http://am:9093/", "http://am:9093/api/v2/alerts"])
     def test_api_path_is_optional(self, given: str) -> None:
@@ -229,7 +222,7 @@ class TestAlertmanager:
 RESPONSES = [
     (ReceiverType.WECOM, 200, '{"errcode":0,"errmsg":"ok"}', DeliveryStatus.SENT),
     (ReceiverType.WECOM, 200, '{"errcode":45009,"errmsg":"api freq out of limit"}', DeliveryStatus.RETRY),
-    (ReceiverType.WECOM, 200, '{"errcode":93000,"errmsg":"invalid webhook url"}', DeliveryStatus.REJECTED),
+    (ReceiverType.WECOM, 200, '{"errcode":93000,"errmsg":"invalid webhook url"}', DeliveryStatus.UNKNOWN),
     (ReceiverType.WECOM, 200, "<html>please log in</html>", DeliveryStatus.RETRY),
     (ReceiverType.WECOM, 200, "", DeliveryStatus.RETRY),
     (ReceiverType.WECOM, 200, "[" * 4096, DeliveryStatus.RETRY),
@@ -237,11 +230,12 @@ RESPONSES = [
     (ReceiverType.WECOM, 502, '{"errcode":50000,"errmsg":"bad gateway"}', DeliveryStatus.RETRY),
     (ReceiverType.DINGTALK, 200, '{"errcode":0}', DeliveryStatus.SENT),
     (ReceiverType.DINGTALK, 200, '{"errcode":130101,"errmsg":"send too fast"}', DeliveryStatus.RETRY),
-    (ReceiverType.DINGTALK, 200, '{"errcode":310000,"errmsg":"sign not match"}', DeliveryStatus.REJECTED),
+    (ReceiverType.DINGTALK, 200, '{"errcode":310000,"errmsg":"sign not match"}', DeliveryStatus.UNKNOWN),
+    (ReceiverType.DINGTALK, 200, '{"errcode":660026,"errmsg":"too many messages"}', DeliveryStatus.RETRY),
     (ReceiverType.FEISHU, 200, '{"code":0,"msg":"success"}', DeliveryStatus.SENT),
     (ReceiverType.FEISHU, 200, '{"StatusCode":0,"StatusMessage":"success"}', DeliveryStatus.SENT),
     (ReceiverType.FEISHU, 200, '{"code":11232,"msg":"frequency"}', DeliveryStatus.RETRY),
-    (ReceiverType.FEISHU, 400, '{"code":19021,"msg":"sign match fail"}', DeliveryStatus.REJECTED),
+    (ReceiverType.FEISHU, 400, '{"code":19021,"msg":"sign match fail"}', DeliveryStatus.UNKNOWN),
     (ReceiverType.FEISHU, 429, '{"code":99991400,"msg":"request trigger frequency limit"}', DeliveryStatus.RETRY),
     (ReceiverType.SLACK, 200, "ok", DeliveryStatus.SENT),
     (ReceiverType.SLACK, 429, "rate_limited", DeliveryStatus.RETRY),

@@ -218,7 +218,8 @@ class TestFairness:
         assert queue.take(5.0).alerts == (RESTARTING, *[self.SPAM] * (MAX_QUEUED_ALERTS - 2), RECOVERED)
         assert queue.dropped == MAX_QUEUED_ALERTS + 2
 
-    def test_rejected_text_neither_drops_nor_starves_other_namespaces(self) -> None:
+    @pytest.mark.parametrize("may_be_temporary", [False, True])
+    def test_rejected_text_neither_drops_nor_starves_other_namespaces(self, may_be_temporary: bool) -> None:
         queue = AlertQueue()
         delivered = []
         for now in range(200):
@@ -228,9 +229,28 @@ class TestFairness:
             if queue.due_in(now) == 0.0:
                 batch = queue.take(now)
                 if self.SPAM in batch.alerts:
-                    queue.mark_rejected(batch, now)
+                    queue.mark_rejected(batch, now, may_be_temporary=may_be_temporary)
                 else:
                     queue.mark_sent(batch, now)
                     delivered.append((now, batch.alerts))
         ((sent_at, alerts),) = delivered
         assert alerts == (RESTARTING,) and sent_at <= 100 + 3 * WINDOW_SECONDS
+
+
+def test_unknown_rejection_is_retried_a_few_times_and_keeps_the_order() -> None:
+    queue = AlertQueue()
+    queue.put(RESTARTING, 0.0)
+    tries = []
+    for now in range(1000):
+        if now == 20:
+            queue.put(RECOVERED, now)
+        if queue.due_in(now) == 0.0:
+            batch = queue.take(now)
+            tries.append((now, batch.alerts))
+            if RESTARTING in batch.alerts:
+                queue.mark_rejected(batch, now, may_be_temporary=True)
+            else:
+                queue.mark_sent(batch, now)
+    assert tries[:2] == [(5, (RESTARTING,)), (15, (RESTARTING,))]
+    assert tries[2:5] == [(now, (RESTARTING, RECOVERED)) for now in (75, 255, 675)]
+    assert [alerts for _, alerts in tries[5:]] == [(RECOVERED,)] and queue.dropped == 1
