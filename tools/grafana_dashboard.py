@@ -26,6 +26,22 @@ def select_jobs(metric: str, *labels: str) -> str:
     return f"max by ({', '.join(('namespace', 'name', *labels))}) (deepseekjob_job_{metric}{{{JOBS}}})"
 
 
+def select_increase(metric: str, *labels: str) -> str:
+    """Return a query for the growth of a job's counter in the last hour.
+
+    `increase` misses what happens before the first scrape of a series, and each new job or leader starts one. The
+    difference from an hour ago includes that, but misses a reset. Both can only be too low, so the higher one counts.
+    """
+    group = ", ".join(("namespace", "name", *labels))
+    series = f"deepseekjob_job_{metric}_total{{{JOBS}}}"
+    increase = f"round(sum by ({group}) (increase({series}[1h])))"
+    current = f"max by ({group}) ({series})"
+    # A job without an earlier value is known to be new only if a leader was scraped at that time.
+    zero_if_new = f"0 * {current} and on () (deepseekjob_leader offset 1h == 1)"
+    difference = f"{current} - (max by ({group}) ({series} offset 1h) or ({zero_if_new}))"
+    return f"({difference}) > {increase} or {increase}"
+
+
 def build_graph(title: str, unit: str, queries: dict[str, str], description: str = "") -> timeseries.Panel:
     """Build a time series panel. `queries` maps legends to PromQL expressions."""
     legend = (
@@ -84,20 +100,15 @@ def build_training() -> Iterator[Panel]:
 
 
 def build_reliability() -> Iterator[Panel]:
-    def select_increase(metric: str, labels: str) -> str:
-        return f"round(sum by ({labels}) (increase(deepseekjob_job_{metric}_total{{{JOBS}}}[1h])))"
-
     yield build_job_graph(
         "ETTR in the last hour",
         "percentunit",
         "ettr_last_hour_ratio",
         "The share of time spent on productive training.",
     )
-    restarts = select_increase("restarts", "namespace, name, class")
+    restarts = select_increase("restarts", "class")
     yield build_graph("Restarts in the last hour", "none", {f"{JOB_LEGEND} {{{{class}}}}": restarts})
-    yield build_graph(
-        "Steps lost in the last hour", "none", {JOB_LEGEND: select_increase("lost_steps", "namespace, name")}
-    )
+    yield build_graph("Steps lost in the last hour", "none", {JOB_LEGEND: select_increase("lost_steps")})
     stages = {f"{JOB_LEGEND} {{{{stage}}}}": select_jobs("recovery_seconds", "stage")}
     yield build_graph("Stages of the latest recovery", "s", stages)
     age = {JOB_LEGEND: f"time() - {select_jobs('checkpoint_timestamp_seconds')}"}
