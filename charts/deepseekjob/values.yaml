@@ -71,9 +71,12 @@ webhook:
   # Choose another port on EKS Fargate, where the kubelet uses it.
   port: 10250
 
-# The port that serves /metrics, /healthz and /readyz.
 metrics:
+  # The port that serves /metrics, /healthz and /readyz.
   port: 8080
+  # /metrics needs the bearer token in the Secret deepseekjob-metrics-token, which the operator creates and the PodMonitor sends.
+  # With false, every pod can read the names, losses and faults of all jobs.
+  requireToken: true
 
 # Objects for the Prometheus Operator and Grafana. See docs/cluster/monitoring.md.
 monitoring:

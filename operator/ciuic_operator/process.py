@@ -1,6 +1,6 @@
 """This module starts the operator's components in order and shuts them down together.
 
-Startup order: leader election Lease, certificate, pod and node caches, agent server, leader label, kopf. Jobs
+Startup order: metrics token, Lease, certificate, pod and node caches, agent server, leader label, kopf. Jobs
 come last, because a job that is planned before its pods are cached would seem to have lost them. Jobs with pods are
 read before kopf lists all jobs, so that their recovery does not wait for thousands of finished ones.
 
@@ -46,6 +46,7 @@ from ciuic_operator.connections.kube.transport import Transport
 from ciuic_operator.connections.label_webhook import serve_webhook
 from ciuic_operator.connections.settings import Settings, SettingsError, read_settings
 from ciuic_operator.outputs.metrics import Metrics
+from ciuic_operator.outputs.metrics_token import MetricsToken
 from ciuic_operator.outputs.probes import Probes
 
 from .app import Components
@@ -115,7 +116,8 @@ async def serve(config: Settings) -> int:
         return 0
     guard_loop_if_requested()
     metrics = Metrics()
-    probes = Probes(metrics)
+    token = MetricsToken(config.release_namespace, config.metrics_token_secret)
+    probes = Probes(metrics, token if config.metrics_require_token else None)
     await probes.start(config.metrics_port)
     try:
         transport = await Transport.connect(config.kubeconfig)
@@ -134,7 +136,12 @@ async def serve(config: Settings) -> int:
         seconds=config.lease_seconds,
         images={ANNOTATION_AGENT_IMAGE: config.agent_image, ANNOTATION_TRAINER_IMAGE: config.trainer_image},
     )
+    token_task: asyncio.Task[None] | None = None
     try:
+        if config.metrics_require_token:
+            token_kube = Kube(transport, may_write=lambda: True)
+            await run_unless_stopped(stop, token.synchronize(token_kube))
+            token_task = spawn(token.run(token_kube), name="metrics token")
         await run_unless_stopped(stop, lease_thread.run(lease.acquire(on_standby=lambda: probes.set_ready(True))))
         log.info("release %s acquired the leader Lease", config.release)
         return await run_as_leader(config, kube, lease, lease_thread, metrics, probes, stop)
@@ -147,6 +154,8 @@ async def serve(config: Settings) -> int:
         log.error("%s: %s", type(error).__name__, error)
         return 1
     finally:
+        if token_task is not None:
+            token_task.cancel()
         await lease_thread.run(lease.release())
         await lease_thread.run(lease_transport.close())
         await lease_thread.stop()

@@ -66,6 +66,11 @@ RULES = (
         resource="secrets",
         verbs=("get", "update"),
         scope="release",
-        names=("<release>-agent-server-ca", "<release>-agent-server-ca-state", "<release>-path-key"),
+        names=(
+            "<release>-agent-server-ca",
+            "<release>-agent-server-ca-state",
+            "<release>-path-key",
+            "<release>-metrics-token",
+        ),
     ),
 )

@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import re
+import secrets
 import signal
 import subprocess
 import urllib.error
@@ -29,15 +30,21 @@ RELEASE_NAMESPACE = "deepseekjob-system"
 ACCOUNT = "operator"
 NODE_SIGNAL_PRESETS = yaml.load((ROOT / "charts/deepseekjob/files/node-signals.yaml").read_text(), yaml.CSafeLoader)
 CA_SECRET = "deepseekjob-agent-server-ca"
+METRICS_SECRET = "deepseekjob-metrics-token"
+METRICS_TOKEN = secrets.token_hex(32)
+"""`grant` stores this token in advance, so that metrics can be read while the API server is cut off."""
 LEASE_SECONDS = 30
 """The Lease lasts twice the default, so that a slow API server does not cost the operator its leadership."""
 
 
 def grant(api: ApiServer) -> Path:
-    """Create the operator's service account and roles, and return its kubeconfig."""
+    """Create the operator's service account, roles and metrics token, and return its kubeconfig."""
     namespaces = {"cluster": None, "release": RELEASE_NAMESPACE, "lease": LEASE_NAMESPACE}
     api.kubectl("create", "namespace", RELEASE_NAMESPACE)
     api.kubectl("create", "serviceaccount", ACCOUNT, "-n", RELEASE_NAMESPACE)
+    api.kubectl(
+        "create", "secret", "generic", METRICS_SECRET, "-n", RELEASE_NAMESPACE, f"--from-literal=token={METRICS_TOKEN}"
+    )
     for scope, namespace in namespaces.items():
         kind = "Role" if namespace else "ClusterRole"
         rules: list[dict[str, Any]] = [
@@ -168,8 +175,10 @@ class OperatorProcess:
         self.process.send_signal(signal.SIGTERM)
         return await self.wait_for_exit()
 
-    def fetch(self, path: str) -> tuple[int, str]:
+    def fetch(self, path: str, token: str = METRICS_TOKEN) -> tuple[int, str]:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        if path == "/metrics" and token:
+            opener.addheaders.append(("Authorization", f"Bearer {token}"))
         try:
             with opener.open(f"http://127.0.0.1:{self.metrics_port}{path}", timeout=GUARD_SECONDS) as response:
                 return response.status, response.read().decode()

@@ -28,6 +28,15 @@
 {{- printf "%s-agent-server-ca" (include "deepseekjob.fullname" .) -}}
 {{- end -}}
 
+{{- define "deepseekjob.metricsTokenSecret" -}}
+{{- printf "%s-metrics-token" (include "deepseekjob.fullname" .) -}}
+{{- end -}}
+
+{{- /* "true" or "false". The value is missing after `helm upgrade --reuse-values` from a chart without it. */ -}}
+{{- define "deepseekjob.requireMetricsToken" -}}
+{{- ne (toString .Values.metrics.requireToken) "false" -}}
+{{- end -}}
+
 {{- /* The tag of an image. A released chart adds its digest, because nodes do not pull a tag that they already have. */ -}}
 {{- define "deepseekjob.tag" -}}
 {{- $digest := get (.root.Files.Get "files/digests.json" | default "{}" | fromJson) .name -}}

@@ -88,6 +88,8 @@ spec:
             {{- end }}
             - name: CIUIC_METRICS_PORT
               value: {{ .Values.metrics.port | quote }}
+            - name: CIUIC_METRICS_REQUIRE_TOKEN
+              value: {{ include "deepseekjob.requireMetricsToken" . | quote }}
             - name: CIUIC_AGENT_IMAGE
               value: {{ include "deepseekjob.agentImage" . | quote }}
             - name: CIUIC_TRAINER_IMAGE

@@ -17,6 +17,12 @@ spec:
     - port: metrics
       # Keep each job's namespace label instead of replacing it with the operator's namespace.
       honorLabels: true
+      {{- if eq (include "deepseekjob.requireMetricsToken" .) "true" }}
+      authorization:
+        credentials:
+          name: {{ include "deepseekjob.metricsTokenSecret" . }}
+          key: token
+      {{- end }}
       {{- with $monitoring.podMonitor.interval }}
       interval: {{ . }}
       {{- end }}

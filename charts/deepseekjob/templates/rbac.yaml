@@ -180,7 +180,7 @@ subjects:
     name: {{ include "deepseekjob.fullname" . }}
     namespace: {{ .Release.Namespace | quote }}
 ---
-# Access to the agent server's two Secrets. The operator creates them, and they are kept on uninstall.
+# Access to the operator's own Secrets. It creates them, and they are kept on uninstall.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -202,6 +202,7 @@ rules:
       - {{ include "deepseekjob.caSecret" . }}
       - {{ include "deepseekjob.caSecret" . }}-state
       - {{ include "deepseekjob.caSecret" . | trimSuffix "-agent-server-ca" }}-path-key
+      - {{ include "deepseekjob.metricsTokenSecret" . }}
     verbs: [get, update]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

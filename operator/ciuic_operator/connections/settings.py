@@ -91,6 +91,8 @@ class Settings(BaseSettings):
     """The checkpoint label webhook listens on this port. None disables it."""
     metrics_port: Annotated[int, _PORT_RANGE] = 8080
     """This port serves /metrics, /healthz and /readyz."""
+    metrics_require_token: _Switch = True
+    """The chart value metrics.requireToken."""
     lease_seconds: _Seconds = 15.0
     """A leader that has not renewed its Lease for this long may be replaced. It stops writing after two thirds of this
     time."""
@@ -142,6 +144,10 @@ class Settings(BaseSettings):
     def path_key_secret(self) -> str:
         """Return the name of the Secret with the key that signs the directories in checkpoints."""
         return f"{self.agent_server_ca_secret.removesuffix('-agent-server-ca')}-path-key"
+
+    @property
+    def metrics_token_secret(self) -> str:
+        return f"{self.agent_server_ca_secret.removesuffix('-agent-server-ca')}-metrics-token"
 
     @property
     def agent_server_state_secret(self) -> str:

@@ -1,5 +1,7 @@
 """This HTTP server provides /metrics for Prometheus, and /healthz and /readyz for the kubelet.
 
+Only /metrics needs a token, because it shows the jobs of all tenants.
+
 The liveness probe fails if a watch or a reconcile loop is stuck or a task has failed, but never because the API server
 is slow or unreachable. Restarting the operator does not affect running jobs.
 """
@@ -15,6 +17,7 @@ from prometheus_client import CONTENT_TYPE_LATEST
 from ciuic_api.aio.listener import Limits, Listener
 from ciuic_api.aio.token_bucket import TokenBucket
 from ciuic_operator.outputs.metrics import Metrics
+from ciuic_operator.outputs.metrics_token import MetricsToken
 
 STALL_TIMEOUT_SECONDS = 300.0
 """The liveness probe fails if a watch or a reconcile pass makes no progress for this many seconds."""
@@ -28,8 +31,9 @@ Check = Callable[[], str | None]
 
 
 class Probes:
-    def __init__(self, metrics: Metrics) -> None:
+    def __init__(self, metrics: Metrics, token: MetricsToken | None) -> None:
         self._metrics = metrics
+        self._token = token
         self._liveness_checks: dict[str, Check] = {}
         self._ready = False
         routes = {
@@ -68,8 +72,10 @@ class Probes:
             await asyncio.sleep(LAG_SECONDS)
             self._metrics.loop_lag.set(max(0.0, loop.time() - due))
 
-    async def _serve_metrics(self, _: web.BaseRequest) -> web.Response:
+    async def _serve_metrics(self, request: web.BaseRequest) -> web.Response:
         """Serve metrics that are newer than the request. Concurrent requests share one rendering."""
+        if self._token is not None and not self._token.accepts(request.headers.get("Authorization", "")):
+            return web.Response(status=401, text=self._token.describe_remedy(), headers={"WWW-Authenticate": "Bearer"})
         requested_at = time.monotonic()
         async with self._rendering:
             if self._rendered_at <= requested_at:

@@ -21,9 +21,16 @@ from tests.support.fakes.gpu_driver import install_driver, set_driver_state
 from tests.support.processes.live_job import LiveJob
 from tests.support.processes.prometheus import call_api, install_prometheus, run_alertmanager, run_prometheus
 from tools.gen import CHART
+from tools.grafana_dashboard import select_increase
 from tools.processes.api_server import binary
 from tools.processes.kubelet import Pods
-from tools.processes.operator_process import RELEASE_NAMESPACE, OperatorProcess, operator_process
+from tools.processes.operator_process import (
+    METRICS_SECRET,
+    METRICS_TOKEN,
+    RELEASE_NAMESPACE,
+    OperatorProcess,
+    operator_process,
+)
 from tools.processes.s3_server import S3Server
 from tools.processes.waiting import eventually
 
@@ -91,6 +98,16 @@ def test_objects_select_the_operator_and_apply_overrides() -> None:
         render(overrides={"LowEttr": {"for": "1h"}})
 
 
+@pytest.mark.parametrize("value", [True, None, False])
+def test_pod_monitor_sends_the_token_if_the_operator_requires_it(value: bool | None) -> None:
+    objects = run_helm({"monitoring": {"podMonitor": {"enabled": True}}, "metrics": {"requireToken": value}})
+    (endpoint,) = objects["PodMonitor"]["spec"]["podMetricsEndpoints"]
+    environment = objects["Deployment"]["spec"]["template"]["spec"]["containers"][0]["env"]
+    assert {"name": "CIUIC_METRICS_REQUIRE_TOKEN", "value": "false" if value is False else "true"} in environment
+    credentials = {"credentials": {"name": METRICS_SECRET, "key": "token"}}
+    assert endpoint.get("authorization") == (None if value is False else credentials)
+
+
 def test_documented_values_are_valid() -> None:
     for sample in re.findall(r"```yaml\n(.*?)```", TEXTS["docs/cluster/monitoring.md"], re.S):
         run_helm(yaml.safe_load(sample))
@@ -103,6 +120,32 @@ def test_alerting_rules(tmp_path: Path) -> None:
     for arguments in (("check", "rules", CHART / "files/alerts.yaml"), ("test", "rules", cases)):
         result = subprocess.run([install_prometheus() / "promtool", *arguments], capture_output=True, text=True)
         assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.suite("integrations")
+def test_restart_before_the_first_scrape_of_a_series_is_counted(tmp_path: Path) -> None:
+    histories = {  # The values of each minute at the first and the second leader, and the restarts in the last hour.
+        "new-job": ("_x80 1x10", "_", 1),
+        "new-leader": ("2x70 stale", "_x75 3x15", 1),
+        "old-restarts": ("5x90", "_", 0),
+        "created-again": ("3x50 0x10 2x28", "_", 2),
+    }
+    series = [
+        {"series": f'deepseekjob_job_restarts_total{{namespace="team", name="{name}", pod="{pod}"}}', "values": values}
+        for name, history in histories.items()
+        for pod, values in zip("ab", history, strict=False)
+    ]
+    expression = select_increase("restarts").replace("$namespace", "team").replace("$name", ".+")
+    expected = [{"labels": f'{{namespace="team", name="{name}"}}', "value": row[2]} for name, row in histories.items()]
+    case = {
+        "interval": "1m",
+        "input_series": [*series, {"series": "deepseekjob_leader", "values": "1x90"}],
+        "promql_expr_test": [{"expr": expression, "eval_time": "90m", "exp_samples": expected}],
+    }
+    (tmp_path / "cases.yaml").write_text(yaml.safe_dump({"tests": [case]}))
+    command = [install_prometheus() / "promtool", "test", "rules", tmp_path / "cases.yaml"]
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def list_panel_queries(dashboard: dict[str, Any], job: LiveJob) -> Iterator[tuple[str, str, bool]]:
@@ -155,6 +198,7 @@ async def test_a_real_job_fills_every_panel_and_its_stall_reaches_alertmanager(
         scrape = {
             "job_name": "deepseekjob",
             "honor_labels": objects["PodMonitor"]["spec"]["podMetricsEndpoints"][0]["honorLabels"],
+            "authorization": {"credentials": METRICS_TOKEN},
             "static_configs": [{"targets": targets, "labels": {"namespace": RELEASE_NAMESPACE}}],
         }
         configuration = {
@@ -171,7 +215,7 @@ async def test_a_real_job_fills_every_panel_and_its_stall_reaches_alertmanager(
         with run_prometheus(tmp_path, configuration) as prometheus:
             kubelet = asyncio.create_task(pods.run())
             try:
-                await train_and_recover(job, pods, s3, tmp_path / "output")
+                await train_and_recover(job, pods, s3, tmp_path / "output", prometheus)
                 (tmp_path / "hang").touch()
                 alert = await eventually("the alert arrives", lambda: find_alert("DeepSeekJobNotProgressing"))
                 assert alert is not None and alert["status"] == "firing"
@@ -201,7 +245,7 @@ async def test_a_real_job_fills_every_panel_and_its_stall_reaches_alertmanager(
                 print(pods.log())
 
 
-async def train_and_recover(job: LiveJob, pods: Pods, s3: S3Server, output: Path) -> None:
+async def train_and_recover(job: LiveJob, pods: Pods, s3: S3Server, output: Path, prometheus: str) -> None:
     """Run a job until it has stored a checkpoint and recovered from a crash."""
     store = {"endpoint": s3.endpoint, "region": "us-east-1", "pathStyle": True}
     job.apply(
@@ -215,6 +259,8 @@ async def train_and_recover(job: LiveJob, pods: Pods, s3: S3Server, output: Path
         watchdog={"notifyOnly": ["All"], "timeouts": {"stepSeconds": 10}},
     )
     await eventually("a checkpoint is stored", lambda: job.status().get("checkpoints", {}).get("lastCommitted"))
+    # This Prometheus is seconds old, so it cannot tell when a restart before its first scrape has happened.
+    await eventually("the job is scraped", lambda: run_query(prometheus, "deepseekjob_job_restarts_total"))
     (rank,) = pods.agents["tiny-0-0"].ranks()
     os.kill(rank, signal.SIGKILL)
     await eventually("the job recovers", lambda: "recoveredSeconds" in (job.status().get("failureHistory") or [{}])[-1])

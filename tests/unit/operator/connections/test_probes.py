@@ -3,19 +3,22 @@
 import re
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
 
 from ciuic_api.status.job import JobStatus, State
+from ciuic_operator.connections.errors import OperatorError
 from ciuic_operator.outputs.metrics import Metrics
+from ciuic_operator.outputs.metrics_token import MetricsToken
 from ciuic_operator.outputs.probes import STALL_TIMEOUT_SECONDS, Probes, make_progress_check
 from tests.support import builders
 
 
 @pytest.fixture
 async def probes() -> AsyncIterator[tuple[Probes, str]]:
-    server = Probes(Metrics())
+    server = Probes(Metrics(), None)
     port = await server.start(0, "127.0.0.1")
     yield server, f"http://127.0.0.1:{port}"
     await server.stop()
@@ -49,6 +52,17 @@ async def test_metrics_are_served(probes: tuple[Probes, str]) -> None:
     _, url = probes
     status, text = await get(f"{url}/metrics")
     assert status == 200 and "deepseekjob_status_writes_total 0.0" in text
+
+
+async def test_token_is_required_even_while_its_secret_cannot_be_read() -> None:
+    kube = AsyncMock()
+    kube.get_secret.side_effect = [OperatorError("down"), {"data": {"token": "YWJjCg=="}}, OperatorError("down")]
+    token = MetricsToken("system", "token")
+    headers = ("", "Bearer", "Bearer ", "Bearer ab", "Bearer é\udcff", "Basic abc", "abc", "Bearer abc", "bearer abc")
+    for accepted in ([], ["Bearer abc", "bearer abc"], ["Bearer abc", "bearer abc"]):
+        await token.synchronize(kube)
+        assert [header for header in headers if token.accepts(header)] == accepted
+    kube.write_secret.assert_not_called()
 
 
 def test_metrics_export_the_recorded_values() -> None:
