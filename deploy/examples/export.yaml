@@ -27,7 +27,7 @@ spec:
             - s3://my-bucket/deepseek-ckpts/default/deepseek-moe-16b   # <checkpoint.path>/<namespace>/<job>, or .../<checkpoint.run>
             - /models/deepseek-moe-16b
             - --no-tokenizer # or --data=DIR with tokenizer.json; defaults to the job's training.data.path if it is mounted
-            # For a non-AWS store, add --endpoint=http://minio:9000 --path-style. To export an older checkpoint, add
+            # For a non-AWS store, add --endpoint=http://minio:9000. To export an older checkpoint, add
             # --checkpoint=1000.a1.
           envFrom:
             - secretRef:

@@ -31,7 +31,6 @@ spec:
       # The local cluster's S3 store. Any S3-compatible store works.
       endpoint: http://10.88.0.1:7070
       region: us-east-1
-      pathStyle: true
   env:
     - name: OMP_NUM_THREADS
       value: "1"

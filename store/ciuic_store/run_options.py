@@ -30,7 +30,7 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--path-style",
         action=argparse.BooleanOptionalAction,
-        help="use path-style instead of virtual-hosted-style S3 URLs",
+        help="force path-style or virtual-hosted-style S3 URLs (default: what the store accepts)",
     )
 
 

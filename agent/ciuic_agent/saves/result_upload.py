@@ -195,9 +195,9 @@ class ResultUpload:
             return {}
         if part.kind is SaveKind.MIRRORED and self._has_trained:
             return {}
-        present = self._repository.chunks.find_chunks(part.list_chunks())
+        missing = set(self._repository.chunks.find_missing_chunks(part.list_chunks()))
         files = part.files.items()
-        return {name: entry for name, entry in files if all(extent.chunk in present for extent in entry.extents)}
+        return {name: entry for name, entry in files if all(extent.chunk not in missing for extent in entry.extents)}
 
     # --- The search ---
 

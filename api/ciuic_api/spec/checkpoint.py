@@ -41,8 +41,8 @@ class S3(Schema):
     region: Annotated[str | None, Field(max_length=64)] = None
     """The region of the bucket. Defaults to the store's default region."""
     path_style: bool | None = None
-    """Set to `true` for path-style S3 URLs (MinIO, Ceph), or `false` for virtual-hosted-style URLs (most clouds).
-    Defaults to path style if `endpoint` is set, and to the AWS default otherwise."""
+    """Forces path-style S3 URLs (`true`) or virtual-hosted-style URLs (`false`). By default, the AWS configuration file
+    decides, or else the store's answer."""
 
 
 class AutomaticSaveMode(enum.StrEnum):

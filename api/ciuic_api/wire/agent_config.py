@@ -38,10 +38,6 @@ REDACT_ENV_PREFIX = "CIUIC_REDACT_"
 """The agent masks the values of variables with this prefix, and does not pass these variables to the ranks."""
 
 
-ADDRESSING = {None: "auto", True: "path", False: "virtual"}
-"""Maps `checkpoint.s3.pathStyle` to botocore's addressing style."""
-
-
 class ShmLimit(enum.StrEnum):
     """The setting that determines the size of a pod's /dev/shm."""
 

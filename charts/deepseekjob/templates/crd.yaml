@@ -1733,8 +1733,8 @@ spec:
                         maxLength: 64
                       pathStyle:
                         type: boolean
-                        description: Set to `true` for path-style S3 URLs (MinIO, Ceph), or `false` for virtual-hosted-style
-                          URLs (most clouds). Defaults to path style if `endpoint` is set, and to the AWS default otherwise.
+                        description: Forces path-style S3 URLs (`true`) or virtual-hosted-style URLs (`false`). By default,
+                          the AWS configuration file decides, or else the store's answer.
                   transferConcurrency:
                     type: integer
                     description: The maximum number of 8 MiB parts that each pod transfers at the same time. A pod with little
@@ -3711,8 +3711,8 @@ spec:
                         maxLength: 64
                       pathStyle:
                         type: boolean
-                        description: Set to `true` for path-style S3 URLs (MinIO, Ceph), or `false` for virtual-hosted-style
-                          URLs (most clouds). Defaults to path style if `endpoint` is set, and to the AWS default otherwise.
+                        description: Forces path-style S3 URLs (`true`) or virtual-hosted-style URLs (`false`). By default,
+                          the AWS configuration file decides, or else the store's answer.
               env:
                 type: array
                 maxItems: 128

@@ -41,6 +41,10 @@ class StoreUnreachableError(StoreError):
     """The object store did not respond or returned a server error. The request can be retried."""
 
 
+class StoreThrottledError(StoreUnreachableError):
+    """The object store has asked for fewer requests, and has not executed this one."""
+
+
 class StoreRejectedError(StoreError):
     """The request cannot succeed until the user fixes the credentials, the bucket or the object store's
     configuration."""
@@ -124,8 +128,13 @@ def compute_backoff_seconds(attempts: int) -> float | None:
     return random.uniform(0.5, 1.0) * backoff_seconds(attempts, *PART_BACKOFF_SECONDS)
 
 
-def call_with_retries(call: Callable[[], Result], is_needed: Callable[[], bool] = lambda: True) -> Result:
-    """Run `call`, retrying with backoff while the object store is unreachable and the result is still needed.
+def call_with_retries(
+    call: Callable[[], Result],
+    is_needed: Callable[[], bool] = lambda: True,
+    *,
+    after: type[StoreUnreachableError] = StoreUnreachableError,
+) -> Result:
+    """Run `call`, retrying with backoff `after` the store was unreachable, while the result is still needed.
 
     Without retries, one throttled request would fail an operation that consists of thousands of requests.
     """
@@ -133,12 +142,17 @@ def call_with_retries(call: Callable[[], Result], is_needed: Callable[[], bool] 
     while True:
         try:
             return call()
-        except StoreUnreachableError:
+        except after:
             delay = compute_backoff_seconds(attempts)
             if delay is None or not is_needed():
                 raise
         time.sleep(delay)
         attempts += 1
+
+
+def call_despite_throttling(call: Callable[..., Result], *arguments: object) -> Result:
+    """Send one request, and repeat it with backoff only if it was throttled. An outage is reported at once."""
+    return call_with_retries(lambda: call(*arguments), after=StoreThrottledError)
 
 
 class _SourceReadError(Exception):
@@ -184,20 +198,32 @@ class Store(ABC):
 
     def _try_create_if_absent(self, key: str, create: Callable[[], object]) -> bool:
         try:
-            create()
+            call_despite_throttling(create)
             return False
         except WriteConflictError:
-            self.delete(key)
+            call_despite_throttling(self.delete, key)
         try:
-            create()
+            call_despite_throttling(create)
             return True
         except WriteConflictError:  # The store rejects every conditional write.
-            self.put(key, b"probe")
+            call_despite_throttling(self.put, key, b"probe")
             return False
 
     @abstractmethod
     def list(self, prefix: str) -> list[ObjectInfo]:
-        """Return all objects whose key starts with `prefix`, sorted by key."""
+        """Return all objects whose key starts with `prefix`, sorted by key.
+
+        Some stores list a new object late, so only `has_object` or `get` can show that one is missing.
+        """
+
+    def has_object(self, key: str, min_bytes: int = 0) -> bool:
+        """Ask the store for the key itself, and return whether the object exists with at least this size."""
+        # The response to a HEAD request has no error code, so a proxy's 404 would look like the store's.
+        last = max(min_bytes - 1, 0)
+        try:
+            return bool(self._read_range(key, range(last, last + 1), lambda: True)) or min_bytes == 0
+        except ObjectNotFoundError:
+            return False
 
     def list_files(self, prefix: str) -> Sequence[str]:
         """Return the keys of the objects directly below `prefix`, which must end with a slash."""

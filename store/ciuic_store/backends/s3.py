@@ -1,7 +1,7 @@
 """A blocking S3 client with conditional writes, retried multipart transfers and a small set of error types."""
 
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -20,7 +20,7 @@ from botocore.exceptions import (
 from botocore.parsers import ResponseParserError
 from urllib3.exceptions import HTTPError
 
-from ciuic_api.wire.agent_config import ADDRESSING, StoreConfig
+from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.base import (
     CONNECT_SECONDS,
     MAX_PARTS,
@@ -34,6 +34,7 @@ from ciuic_store.backends.base import (
     StoreError,
     StoreFullError,
     StoreRejectedError,
+    StoreThrottledError,
     StoreUnreachableError,
     UploadBody,
     UploadProgress,
@@ -42,6 +43,7 @@ from ciuic_store.backends.base import (
     compute_backoff_seconds,
 )
 from ciuic_store.backends.credentials import create_session
+from ciuic_store.backends.s3_addressing import VIRTUAL_HOST_CODES, Addressing
 from ciuic_store.backends.transfers import RequestBody, TransferCanceledError, bypass_socket_wrappers
 from ciuic_store.redaction import redact
 
@@ -102,31 +104,36 @@ class S3Store(Store):
             session, self._provider = create_session(keys, config.region)
         except (BotoCoreError, ValueError) as error:
             raise StoreRejectedError(f"the credentials for {self.location} cannot be used: {error}") from error
-        # botocore's retries are disabled, because only the caller knows how long retrying is useful.
-        self._client = self._create_client(session, config, CONNECT_SECONDS)
+        self._addressing = Addressing(config.bucket)
+        self._send = self._addressing.send
+        # Each timeout has its own client, because botocore before 1.44 has no timeout for a single request.
+        self._client = self._create_client(session, config, CONNECT_SECONDS, READ_SECONDS)
+        self._uploader = self._create_client(session, config, SEND_SECONDS, READ_SECONDS)
+        self._part_uploader = self._create_client(session, config, SEND_SECONDS, PART_RESPONSE_SECONDS)
+        self._assembler = self._create_client(session, config, SEND_SECONDS, COMPLETE_UPLOAD_SECONDS)
         self._client.meta.events.register("before-parameter-build.s3.PutObject", _extract_extra_headers)
         self._client.meta.events.register("before-call.s3.PutObject", _add_extra_headers)
+        for client in (self._uploader, self._part_uploader, self._assembler):
+            client.meta.events.register("needs-retry.s3", self._get_retry_delay)
         self._create_headers: dict[str, str] = {}
         self._upload_first_seen: dict[str, datetime] = {}
-        self._uploader = self._create_client(session, config, SEND_SECONDS)
-        self._uploader.meta.events.register("needs-retry.s3", self._get_retry_delay)
-        self._uploader.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_completion_timeout)
-        self._uploader.meta.events.register("before-call.s3.UploadPart", _extend_part_timeout)
-        for operation in ("CopyObject", "UploadPartCopy"):
-            self._uploader.meta.events.register(f"before-call.s3.{operation}", _extend_completion_timeout)
         self._can_copy = True
 
-    def _create_client(self, session: Any, config: StoreConfig, connect_seconds: float) -> Any:
+    def _create_client(self, session: Any, config: StoreConfig, connect_seconds: float, read_seconds: float) -> Any:
+        options: dict[str, object] = {"payload_signing_enabled": True}
+        if config.path_style is not None:  # Any value would override the user's AWS file.
+            options["addressing_style"] = "path" if config.path_style else "virtual"
         try:
-            return session.client(
+            client = session.client(
                 "s3",
                 endpoint_url=config.endpoint,
                 region_name=config.region or session.region_name or "us-east-1",
                 config=Config(
                     connect_timeout=connect_seconds,
-                    read_timeout=READ_SECONDS,
+                    read_timeout=read_seconds,
+                    # botocore's retries are disabled, because only the caller knows how long retrying is useful.
                     retries={"total_max_attempts": 1, "mode": "standard"},
-                    s3={"addressing_style": ADDRESSING[config.path_style], "payload_signing_enabled": True},
+                    s3=options,
                     max_pool_connections=config.concurrency + 16,
                     request_checksum_calculation="when_required",  # many stores reject checksum trailers over HTTPS
                     response_checksum_validation="when_required",  # shards are checked against their manifest
@@ -134,6 +141,8 @@ class S3Store(Store):
             )
         except (BotoCoreError, ValueError) as error:
             raise StoreRejectedError(f"checkpoint.s3 cannot be used: {error}") from error
+        self._addressing.attach(client)
+        return client
 
     # --- Small objects ---
 
@@ -167,19 +176,49 @@ class S3Store(Store):
                     raise
 
     def list(self, prefix: str) -> list[ObjectInfo]:
-        entries = self._call("list_objects_v2", Prefix=prefix).get("Contents", ())
         return [
-            ObjectInfo(entry["Key"], int(entry["Size"]), str(entry["ETag"]), entry["LastModified"]) for entry in entries
+            ObjectInfo(entry["Key"], int(entry["Size"]), str(entry["ETag"]), entry["LastModified"])
+            for page in self._list_pages(Prefix=prefix)
+            for entry in page.get("Contents", ())
         ]
 
     def list_directories(self, prefix: str) -> tuple[str, ...]:
         """Return the names of the directories directly below `prefix`, which must end with a slash."""
-        entries = self._call("list_objects_v2", Prefix=prefix, Delimiter="/").get("CommonPrefixes", ())
-        return tuple(entry["Prefix"].removeprefix(prefix).rstrip("/") for entry in entries)
+        pages = self._list_pages(Prefix=prefix, Delimiter="/")
+        # A page that continues after a directory may begin with it again, because its keys sort after its name.
+        paths = dict.fromkeys(entry["Prefix"] for page in pages for entry in page.get("CommonPrefixes", ()))
+        return tuple(path.removeprefix(prefix).rstrip("/") for path in paths)
+
+    def _list_pages(self, **query: str) -> Iterator[Any]:
+        """Yield all pages of a listing, or raise StoreError.
+
+        Some stores answer ListObjectsV2 in the format of ListObjects, which has no token. botocore's paginator would
+        then end after the first page without an error.
+        """
+        page = self._call("list_objects_v2", **query)
+        positions = set()
+        while page.get("IsTruncated"):
+            yield page
+            token = page.get("NextContinuationToken")
+            names = [entry["Key"] for entry in page.get("Contents", ())]
+            names += [entry["Prefix"] for entry in page.get("CommonPrefixes", ())]
+            position = token or page.get("NextMarker") or max(names, default="")
+            if not position or position in positions:
+                raise StoreRejectedError(
+                    f"{self.location} returns only a part of the objects under {query['Prefix']}, and no next page:"
+                    " check that checkpoint.s3.endpoint is the store's S3 API, and that no proxy changes the query"
+                )
+            positions.add(position)
+            if token:
+                page = self._call("list_objects_v2", **query, ContinuationToken=token)
+            else:
+                page = self._call("list_objects", **query, Marker=position)
+        yield page
 
     def delete(self, key: str) -> None:
         """Delete one object. Batch deletion is not used because some stores do not support it."""
-        self._call("delete_object", Key=key)
+        with suppress(ObjectNotFoundError):  # AWS reports success for a missing key, but not every store does.
+            self._call("delete_object", Key=key)
 
     # --- Large objects ---
 
@@ -190,13 +229,13 @@ class S3Store(Store):
                 self._upload_multipart(key, body)
             else:
                 content = RequestBody(body.read_range(range(body.size_bytes)), body.is_needed)
-                self._uploader.put_object(Bucket=self.bucket, Key=key, Body=content)
+                self._send(self._uploader.put_object, Key=key, Body=content)
         except (ClientError, BotoCoreError, OSError) as error:
             raise self._translate_error(error, key) from error
 
     def _upload_multipart(self, key: str, body: UploadBody) -> None:
         def write(target: dict[str, str], index: int, _: int, part: RequestBody) -> str:
-            return str(self._uploader.upload_part(**target, PartNumber=index + 1, Body=part)["ETag"])
+            return str(self._send(self._part_uploader.upload_part, **target, PartNumber=index + 1, Body=part)["ETag"])
 
         self._write_multipart(body.progress, lambda target: self._write_parts(body, partial(write, target)))
 
@@ -208,12 +247,12 @@ class S3Store(Store):
         After an error, the caller must continue or discard the upload.
         """
         if progress.incomplete is None:
-            upload_id = self._uploader.create_multipart_upload(Bucket=self.bucket, Key=progress.key)["UploadId"]
+            upload_id = self._send(self._uploader.create_multipart_upload, Key=progress.key)["UploadId"]
             progress.incomplete = IncompleteUpload(progress.key, upload_id, datetime.now(UTC))
-        target = {"Bucket": self.bucket, "Key": progress.key, "UploadId": progress.incomplete.upload_id}
+        target = {"Key": progress.key, "UploadId": progress.incomplete.upload_id}
         try:
             parts = [{"PartNumber": number, "ETag": etag} for number, etag in enumerate(write_parts(target), 1)]
-            self._uploader.complete_multipart_upload(**target, MultipartUpload={"Parts": parts})
+            self._send(self._assembler.complete_multipart_upload, **target, MultipartUpload={"Parts": parts})
             progress.incomplete = None
         except ClientError as error:
             if error.response.get("Error", {}).get("Code") in LOST_UPLOAD_CODES:
@@ -237,7 +276,7 @@ class S3Store(Store):
         try:
             if len(sources) == 1 and sources[0].is_whole:
                 origin = {"Bucket": self.bucket, "Key": sources[0].key}
-                response = self._uploader.copy_object(Bucket=self.bucket, Key=key, CopySource=origin)
+                response = self._send(self._assembler.copy_object, Key=key, CopySource=origin)
                 if not response.get("CopyObjectResult"):
                     raise KeyError("CopyObjectResult")
             else:
@@ -257,11 +296,12 @@ class S3Store(Store):
         source = sources[0]
         if len(sources) > 1 or (not source.is_whole and len(source.span) <= MIN_PART_BYTES):
             data = b"".join(self._read_range(item.key, item.span, lambda: True) for item in sources)
-            return str(self._uploader.upload_part(**arguments, Body=data)["ETag"])
+            return str(self._send(self._part_uploader.upload_part, **arguments, Body=data)["ETag"])
         if not source.is_whole:
             arguments["CopySourceRange"] = f"bytes={source.span.start}-{source.span.stop - 1}"
         origin = {"Bucket": self.bucket, "Key": source.key}
-        return str(self._uploader.upload_part_copy(**arguments, CopySource=origin)["CopyPartResult"]["ETag"])
+        response = self._send(self._assembler.upload_part_copy, **arguments, CopySource=origin)
+        return str(response["CopyPartResult"]["ETag"])
 
     def _get_retry_delay(
         self, attempts: int, response: Any, caught_exception: Exception | None, operation: Any, **_: object
@@ -298,7 +338,12 @@ class S3Store(Store):
         )
 
     def abort(self, upload: IncompleteUpload) -> None:
-        self._call("abort_multipart_upload", Key=upload.key, UploadId=upload.upload_id)
+        try:
+            self._call("abort_multipart_upload", Key=upload.key, UploadId=upload.upload_id)
+        except StoreError as error:  # A lifecycle rule or a repeated request may have aborted it already.
+            cause = error.__cause__
+            if not isinstance(cause, ClientError) or cause.response.get("Error", {}).get("Code") != "NoSuchUpload":
+                raise
 
     def _read_range(self, key: str, part: range, is_needed: Callable[[], bool]) -> bytes:
         def read() -> bytes:
@@ -323,11 +368,12 @@ class S3Store(Store):
             ) from error
 
     def _call(self, name: str, **arguments: Any) -> Any:
-        """Call an S3 operation, merging all pages if it is a listing. Raises StoreError."""
+        """Call an S3 operation, merging all pages if it lists uploads. Raises StoreError."""
         try:
-            if self._client.can_paginate(name):
-                return self._client.get_paginator(name).paginate(Bucket=self.bucket, **arguments).build_full_result()
-            return getattr(self._client, name)(Bucket=self.bucket, **arguments)
+            if name == "list_multipart_uploads":
+                paginate = self._client.get_paginator(name).paginate
+                return self._send(lambda **query: paginate(**query).build_full_result(), **arguments)
+            return self._send(getattr(self._client, name), **arguments)
         except (ClientError, BotoCoreError, OSError) as error:
             raise self._translate_error(error, str(arguments.get("Key", ""))) from error
         except ResponseParserError as error:  # A proxy can also cause this during an outage.
@@ -363,7 +409,7 @@ class S3Store(Store):
         status = _get_status(error)
         if code == "NoSuchBucket":
             return StoreRejectedError(f"{self.location} does not exist: create it, or correct {self._field}")
-        if code == "NoSuchKey" and error.operation_name == "ListObjectsV2":
+        if code == "NoSuchKey" and error.operation_name in ("ListObjects", "ListObjectsV2"):
             return StoreRejectedError(
                 f"{self.location} cannot be listed: remove the bucket name or path from checkpoint.s3.endpoint"
             )
@@ -383,9 +429,10 @@ class S3Store(Store):
             )
         if code in QUOTA_CODES or status == 507:
             return StoreFullError(f"{self.location} is full ({code or status}): free up space or raise its quota")
-        if code == "SecondLevelDomainForbidden":
+        if code in VIRTUAL_HOST_CODES:
             return StoreRejectedError(
-                f"{self.location} requires virtual-hosted-style URLs: set checkpoint.s3.pathStyle to false"
+                f"{self.location} requires virtual-hosted-style URLs ({code}): remove checkpoint.s3.pathStyle and the"
+                " addressing_style of your AWS configuration file, and use an endpoint without the bucket name"
             )
         if code == "InvalidObjectState":
             return StoreRejectedError(f"{key} in {self.location} is archived: restore it from the archive first")
@@ -401,15 +448,11 @@ class S3Store(Store):
         message = f"{self.location} returned {status} {code}"
         if detail != code:
             message += f": {detail}"
-        return StoreUnreachableError(message)
+        return StoreThrottledError(message) if status in (429, 503) else StoreUnreachableError(message)
 
 
 def _get_status(error: ClientError) -> int:
     return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
-
-
-def _extend_part_timeout(context: dict[str, Any], **_: object) -> None:
-    context["read_timeout"] = PART_RESPONSE_SECONDS
 
 
 def _extract_extra_headers(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
@@ -419,10 +462,6 @@ def _extract_extra_headers(params: dict[str, Any], context: dict[str, Any], **_:
 
 def _add_extra_headers(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
     params["headers"].update(context["extra_headers"])
-
-
-def _extend_completion_timeout(context: dict[str, Any], **_: object) -> None:
-    context["read_timeout"] = COMPLETE_UPLOAD_SECONDS
 
 
 class _NoSuchRange(StoreError):

@@ -2,8 +2,19 @@
 
 from contextlib import suppress
 
-from ciuic_store.backends.base import ObjectNotFoundError, Store, StoreRejectedError
+from ciuic_store.backends.base import (
+    ObjectNotFoundError,
+    Store,
+    StoreRejectedError,
+    StoreUnreachableError,
+    call_despite_throttling,
+    call_with_retries,
+)
 from ciuic_store.repository.layout import RunLayout
+
+
+class _NotListedError(StoreUnreachableError):
+    """A listing lacks an object that can be read."""
 
 
 class StoreAccess:
@@ -21,20 +32,24 @@ class StoreAccess:
     def probe(self, nonce: str) -> bool:
         """Check that the store can write, read, list and delete, and return whether it has create-if-absent.
 
-        Raises StoreRejectedError or StoreUnreachableError.
+        Each request waits out throttling, because a store may allow only one change of an object per second. Raises
+        StoreRejectedError or StoreUnreachableError.
         """
         key = self._layout.get_key(f".probe-{nonce}")
-        self._store.put(key, b"probe")
+        call_despite_throttling(self._store.put, key, b"probe")
         try:
-            if self._store.get(key)[0] != b"probe":
+            if call_despite_throttling(self._store.get, key)[0] != b"probe":
                 raise StoreRejectedError(f"{self._store.location} returned different data than was written to it")
-            if key not in [entry.key for entry in self._store.list(key)]:
-                raise StoreRejectedError(
-                    f"{self._store.location} does not list objects written under {self._layout.prefix}; use a store"
-                    " with read-after-write consistency, an endpoint without the bucket name, and a checkpoint.path"
-                    " that has no empty, '.' or '..' segments"
-                )
+            call_with_retries(lambda: self._require_listed(key), after=_NotListedError)
             self._store.detect_create_if_absent(key)
         finally:
-            self._store.delete(key)
+            call_despite_throttling(self._store.delete, key)
         return self._store.has_create_if_absent
+
+    def _require_listed(self, key: str) -> None:
+        if key in [entry.key for entry in call_despite_throttling(self._store.list, key)]:
+            return
+        problem = f"{self._store.location} does not list objects written under {self._layout.prefix}"
+        if {"", ".", ".."} & set(key.split("/")):
+            raise StoreRejectedError(f"{problem}; use a checkpoint.path that has no empty, '.' or '..' segments")
+        raise _NotListedError(f"{problem} yet; if this lasts, check that the endpoint does not contain the bucket name")

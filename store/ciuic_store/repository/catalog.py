@@ -4,7 +4,8 @@ The name of a checkpoint in the store contains the UID of its writer, which only
 last listing are therefore cached.
 """
 
-from datetime import datetime
+from collections.abc import Mapping
+from datetime import UTC, datetime
 
 from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.base import ObjectNotFoundError, Store, StoreRejectedError
@@ -28,11 +29,20 @@ class CheckpointCatalog:
         """List the committed checkpoints, which are those that have a manifest."""
         return list(self.list_committed())
 
-    def list_commit_times(self) -> dict[CheckpointId, datetime]:
-        """Return the time at which the manifest of each committed checkpoint was written."""
+    def list_commit_times(self, uploaded: Mapping[CheckpointId, str] | None = None) -> dict[CheckpointId, datetime]:
+        """Return the time at which the manifest of each committed checkpoint was written.
+
+        The store may list a new manifest late. With the result of `list_uploaded`, such checkpoints are found too.
+        """
         records = self._listing.list_records("manifests")
-        self._committed = committed = self._listing.index_checkpoints(records)
-        return {checkpoint: records[name].modified for checkpoint, name in committed.items()}
+        committed = self._listing.index_checkpoints(records)
+        times = {checkpoint: records[name].modified for checkpoint, name in committed.items()}
+        for checkpoint, name in (uploaded or {}).items():
+            if checkpoint not in committed and self._store.has_object(self._layout.get_manifest_key(name)):
+                committed[checkpoint] = name
+                times[checkpoint] = datetime.now(UTC)
+        self._committed = committed
+        return times
 
     def list_committed(self) -> dict[CheckpointId, str]:
         """Return the name in the store of each committed checkpoint, from a new listing."""
@@ -50,7 +60,10 @@ class CheckpointCatalog:
     def locate(self, checkpoint: CheckpointId) -> str:
         """Return the name in the store of a committed checkpoint. Raises ObjectNotFoundError."""
         name = (self._committed or {}).get(checkpoint) or self.list_committed().get(checkpoint)
-        if name is None:
+        if name is not None:
+            return name
+        name = self.list_uploaded().get(checkpoint) or self._layout.get_name(checkpoint)
+        if not self._store.has_object(self._layout.get_manifest_key(name)):
             raise ObjectNotFoundError(f"the manifest of checkpoint {checkpoint} is not in {self._store.location}")
         return name
 

@@ -6,7 +6,7 @@ it was uploaded. `ciuic_store.chunks` decides what goes into a chunk.
 
 import re
 import uuid
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.base import Store
@@ -60,7 +60,7 @@ class ChunkStore:
         return sum(f"/{self._layout.get_name(checkpoint)}." in chunk for chunk in self.list_chunks())
 
     def find_chunks(self, chunks: Collection[str]) -> dict[str, int]:
-        """Return the size in bytes of those chunks that exist.
+        """Return the size in bytes of those chunks that the store lists.
 
         Those of one pod are found without listing the others.
         """
@@ -72,8 +72,16 @@ class ChunkStore:
 
     def find_missing_chunk(self, sizes: Mapping[str, int]) -> str | None:
         """Return the first chunk that is absent or shorter than its size in bytes, or None if there is none."""
-        present = self.find_chunks(sizes)
-        return next((chunk for chunk, size_bytes in sizes.items() if present.get(chunk, -1) < size_bytes), None)
+        return next(self.find_missing_chunks(sizes), None)
+
+    def find_missing_chunks(self, sizes: Mapping[str, int]) -> Iterator[str]:
+        """Yield the chunks that are absent or too short. The store is asked for each one that its listing lacks."""
+        listed = self.find_chunks(sizes)
+        for chunk, size_bytes in sizes.items():
+            if listed.get(chunk, -1) >= size_bytes:
+                continue
+            if not CHUNK_NAME.fullmatch(chunk) or not self._store.has_object(self.get_chunk_key(chunk), size_bytes):
+                yield chunk
 
     def list_result_chunks(self, slot: int, attempts: range) -> set[str]:
         """Return the chunks in which a slot has stored results during some attempts."""

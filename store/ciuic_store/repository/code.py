@@ -33,7 +33,7 @@ class CodeStore:
         key = get_code_key(self._layout.prefix, digest)
         size_bytes = next((entry.size_bytes for entry in self._store.list(key) if entry.key == key), None)
         if size_bytes is None:
-            raise ObjectNotFoundError(f"{key} is not in {self._store.location}")
+            return iter([self._store.get(key)[0]])  # The store may list a new object late.
         parts = [(key, block) for block in list_blocks(size_bytes, PART_BYTES)]
         return self._store.read_ranges(parts, lambda: True)
 

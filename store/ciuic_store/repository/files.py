@@ -53,7 +53,7 @@ class RunFiles:
 
     def find_results(self) -> str | None:
         """Return the URI of the published results, or None unless they are complete."""
-        if not self._store.list(self._layout.get_key(RESULTS_DIRECTORY, RESULTS_LISTING)):
+        if not self._store.has_object(self._layout.get_key(RESULTS_DIRECTORY, RESULTS_LISTING)):
             return None
         return self._store.get_uri(self._layout.get_key(RESULTS_DIRECTORY, ""))
 

@@ -29,15 +29,17 @@ class CheckpointReader:
         self._compatibility_key = compatibility_key
 
     def check_present(self, manifest: Manifest) -> None:
-        """Check that the store lists each shard and chunk of a manifest with the expected size.
+        """Check that the store has each shard and chunk of a manifest with the expected size.
 
-        It reads no content. Raises DamagedCheckpointError.
+        It verifies no content. Raises DamagedCheckpointError.
         """
         prefix = self._layout.get_key("steps", self._catalog.locate(manifest.checkpoint), "")
         listed = {entry.key: entry.size_bytes for entry in self._store.list(prefix)}
         for shard in manifest.shards:
             key = prefix + shard.object_name
             if key not in listed:
+                if self._store.has_object(key, shard.size_bytes):
+                    continue
                 raise DamagedCheckpointError(f"rank-{shard.rank:05d} is missing")
             if listed[key] != shard.size_bytes:
                 raise DamagedCheckpointError(

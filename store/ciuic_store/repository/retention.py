@@ -90,7 +90,7 @@ class RetentionExecutor:
         """List what retention needs to know. Checkpoints that were committed before `old_before` count as old."""
         # This comes first, or a checkpoint could look incomplete after its commit.
         uploaded = self._catalog.list_uploaded()
-        times = self._catalog.list_commit_times()
+        times = self._catalog.list_commit_times(uploaded)
         known = self._traits or {}
         traits = {}
         for checkpoint in times:
@@ -122,7 +122,7 @@ class RetentionExecutor:
             if name is None:
                 continue
             manifest_key = self._layout.get_manifest_key(name)
-            if cause is Cause.INCOMPLETE and self._store.list(manifest_key):
+            if cause is Cause.INCOMPLETE and self._store.has_object(manifest_key):
                 continue  # It was committed after the inventory.
             if self._is_pinned(checkpoint):
                 continue

@@ -10,6 +10,7 @@ contains its checksum. Only the record is overwritten, and a manifest has its ow
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import dropwhile
 
 import msgspec
 
@@ -91,11 +92,13 @@ class CheckpointWriter:
         """
         if self._catalog.is_inherited(checkpoint):
             return []
-        names = {
-            get_basename(entry.key)
-            for entry in self._store.list(self._layout.get_key("steps", self._layout.get_name(checkpoint), ""))
-        }
-        missing = [rank for rank in range(world_size) if f"rank-{rank:05d}.json" not in names]
+        directory = self._layout.get_name(checkpoint)
+        names = {get_basename(entry.key) for entry in self._store.list(self._layout.get_key("steps", directory, ""))}
+        unlisted = [rank for rank in range(world_size) if f"rank-{rank:05d}.json" not in names]
+        # One record that is really missing prevents the commit, so the later ones need no request.
+        missing = list(
+            dropwhile(lambda rank: self._store.has_object(self._layout.get_record_key(directory, rank)), unlisted)
+        )
         has_first_shard = any(name.startswith("rank-00000") for name in names)
         if missing == [0] and has_first_shard and checkpoint in self._catalog.list_committed():
             return []  # A deletion has removed the first record and was then called off.

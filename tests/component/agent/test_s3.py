@@ -22,7 +22,7 @@ from ciuic_agent.checkpoints.run_scanner import RunScanner
 from ciuic_api.wire.agent_config import STORE_KEYS_ENV, StoreConfig
 from ciuic_api.wire.messages import Directive, StoreState
 from ciuic_store.backends.base import PART_ATTEMPTS, PART_BYTES, StoreRejectedError, StoreUnreachableError
-from ciuic_store.backends.s3 import COMPLETE_UPLOAD_SECONDS, READ_SECONDS, S3Store
+from ciuic_store.backends.s3 import COMPLETE_UPLOAD_SECONDS, PART_RESPONSE_SECONDS, READ_SECONDS, S3Store
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import ShardRecord
 from ciuic_store.repository import CheckpointRepository
@@ -63,7 +63,7 @@ def test_transfers_succeed_on_a_throttling_store(
     assert {*tried.values()} - {0} == {PART_ATTEMPTS}
 
 
-def test_completing_a_multipart_upload_has_a_longer_timeout(
+def test_parts_and_their_completion_have_longer_timeouts(
     s3: S3Server, credentials: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a timeout, the upload ID would be gone and all parts would have to be sent again."""
@@ -71,13 +71,13 @@ def test_completing_a_multipart_upload_has_a_longer_timeout(
     original = URLLib3Session.send
 
     def send(self: URLLib3Session, request: Any) -> Any:
-        if request.method == "POST":
-            timeouts[request.url.partition("?")[2].partition("=")[0]] = request.context.get("read_timeout")
+        if request.url.startswith(s3.endpoint) and "uploadId=" in request.url:
+            timeouts[request.method] = self._timeout.read_timeout  # Every botocore applies this one.
         return original(self, request)
 
     monkeypatch.setattr(URLLib3Session, "send", send)
     S3Store(s3.config()).upload(f"{PREFIX}/large", MemoryReader(memoryview(bytes(2 * PART_BYTES + 1)), lambda: True))
-    assert timeouts == {"uploads": None, "uploadId": COMPLETE_UPLOAD_SECONDS}
+    assert timeouts == {"PUT": PART_RESPONSE_SECONDS, "POST": COMPLETE_UPLOAD_SECONDS}
 
 
 @pytest.mark.parametrize("prefix", ["runs//tiny", "runs/./tiny"])
@@ -236,7 +236,6 @@ def test_uploads_do_not_use_trailing_checksums(credentials: None, monkeypatch: p
         (403, "InvalidAccessKeyId", "", "correct the keys AWS_ACCESS_KEY_ID"),
         (403, "QuotaExceeded", "", "is full (QuotaExceeded): free up space"),
         (507, "XMinioStorageFull", "", "is full (XMinioStorageFull): free up space"),
-        (403, "SecondLevelDomainForbidden", "", "set checkpoint.s3.pathStyle to false"),
         (403, "InvalidObjectState", "", "is archived: restore it"),
         (
             501,
@@ -278,6 +277,19 @@ def test_wrong_endpoint_is_explained(
     client = make_fake_store(monkeypatch, lambda request: response(request.url, status, body))
     with pytest.raises(error, match=expected):
         client.list("a/")
+
+
+@pytest.mark.parametrize(
+    "content",
+    ["", "<NextContinuationToken>t</NextContinuationToken>", "<CommonPrefixes><Prefix>a/b/</Prefix></CommonPrefixes>"],
+)
+def test_listing_that_cannot_be_continued_is_an_error(
+    credentials: None, monkeypatch: pytest.MonkeyPatch, content: str
+) -> None:
+    body = f"<R><IsTruncated>true</IsTruncated>{content}</R>"
+    client = make_fake_store(monkeypatch, lambda request: response(request.url, 200, body))
+    with pytest.raises(StoreRejectedError, match="returns only a part of the objects under a/"):
+        client.list_directories("a/")
 
 
 def test_proxy_404_does_not_mean_a_missing_object(credentials: None, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,7 +34,7 @@ from ciuic_store.repository import CheckpointRepository
 from ciuic_store.results import Publisher
 from ciuic_store.selection import list_current_checkpoints
 from tests.support.builders import agent_config
-from tests.support.fakes.s3_dialects import DIALECTS, serve_dialects
+from tests.support.fakes.s3_dialects import CONDITIONAL_WRITES, serve_dialect
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.ceph_server import serve_ceph
 from tests.support.processes.old_minio import serve_old_minio
@@ -49,7 +49,7 @@ EXTERNAL_URL = os.environ.get("CONFORMANCE_URL", "")
 CEPH = pytest.param("ceph", marks=pytest.mark.suite("storage"))
 DIRECTORY = pytest.param("directory", marks=pytest.mark.suite("quick"))
 STORES: list[object] = ["external"] if EXTERNAL_URL else ["versitygw", "minio", DIRECTORY, CEPH]
-BACKENDS = STORES if EXTERNAL_URL else [*STORES, *DIALECTS]
+BACKENDS = STORES if EXTERNAL_URL else [*STORES, *CONDITIONAL_WRITES]
 WITHOUT_DIALECTS = pytest.mark.parametrize("backend", STORES, indirect=True)
 """The dialects differ only in their conditional writes, and the real stores cover both having and lacking them."""
 WITHOUT_CREATE_IF_ABSENT = ("minio", "refuses", "ignores")
@@ -114,9 +114,7 @@ class Run:
 
 def start_backend(name: str, directory: Path, stack: ExitStack) -> StoreConfig:
     if name == "external":
-        endpoint = os.environ.get("AWS_ENDPOINT_URL")
-        path_style = os.environ.get("CONFORMANCE_PATH_STYLE") == "true"
-        return parse_url(EXTERNAL_URL, endpoint=endpoint, path_style=path_style)
+        return parse_url(EXTERNAL_URL, endpoint=os.environ.get("AWS_ENDPOINT_URL"))
     patch = stack.enter_context(pytest.MonkeyPatch.context())
     patch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
     patch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
@@ -128,10 +126,11 @@ def start_backend(name: str, directory: Path, stack: ExitStack) -> StoreConfig:
         server.start()
         stack.callback(server.stop)
         return server.config()
-    bucket = name if name in DIALECTS else "checkpoints"
-    servers = {"minio": serve_old_minio, "ceph": serve_ceph}
-    endpoint = stack.enter_context(servers[name](directory, bucket) if name in servers else serve_dialects())
-    return StoreConfig(bucket=bucket, prefix="runs", endpoint=endpoint, path_style=True)
+    if name in CONDITIONAL_WRITES:
+        return stack.enter_context(serve_dialect(CONDITIONAL_WRITES[name])).config()
+    serve = {"minio": serve_old_minio, "ceph": serve_ceph}[name]
+    endpoint = stack.enter_context(serve(directory, "checkpoints"))
+    return StoreConfig(bucket="checkpoints", prefix="runs", endpoint=endpoint)
 
 
 @pytest.fixture(scope="module", params=BACKENDS)
@@ -167,7 +166,7 @@ def test_large_results_do_not_pass_through_the_pod(run: Run, monkeypatch: pytest
     monkeypatch.setattr(run.store, "_read_range", count_read)
     if not can_copy and isinstance(run.store, S3Store):
         for name in ("copy_object", "upload_part_copy"):
-            monkeypatch.setattr(run.store._uploader, name, refuse)
+            monkeypatch.setattr(run.store._assembler, name, refuse)
     elif not can_copy:
         monkeypatch.delattr("os.copy_file_range", raising=False)
     elif not isinstance(run.store, S3Store):
