@@ -7,9 +7,10 @@ For each path, the first of these rules that applies decides:
 
 1. Files that hold credentials are left out, unless .deepseekignore names them in a `!` line.
 2. .deepseekignore, which has the syntax of .gitignore.
-3. Files that git tracks are uploaded. Only this rule needs git itself.
+3. Files that git tracks are uploaded.
 4. Caches, virtual environments and version control data are left out.
 5. The .gitignore files, from the innermost directory up to the root of the repository.
+6. The repository's info/exclude, and then the user's own list (core.excludesFile).
 """
 
 import gzip
@@ -109,17 +110,19 @@ class ProjectFiles:
 class _Rules:
     directory: Path
     patterns: GitIgnoreSpec
+    ignores_case: bool = False
 
     @classmethod
-    def read(cls, file: Path, directory: Path) -> "_Rules":
-        return cls(directory, GitIgnoreSpec.from_lines(filter(_is_valid_pattern, _read_lines(file, report_hint))))
+    def read(cls, file: Path, directory: Path, ignores_case: bool = False) -> "_Rules":
+        lines = [line.lower() if ignores_case else line for line in _read_lines(file, report_hint)]
+        return cls(directory, GitIgnoreSpec.from_lines(filter(_is_valid_pattern, lines)), ignores_case)
 
     def ignores(self, path: Path, is_directory: bool) -> bool | None:
         """Return whether the last pattern that matches a path ignores it, or None if no pattern matches."""
         name = _make_readable(path.relative_to(self.directory).as_posix())
         if is_directory:
             name += "/"
-        return self.patterns.check_file(name).include
+        return self.patterns.check_file(name.lower() if self.ignores_case else name).include
 
 
 def _is_valid_pattern(line: str) -> bool:
@@ -163,7 +166,7 @@ def select_files(root: Path, data_paths: Collection[str] = ()) -> ProjectFiles:
 
 
 class _Walker:
-    """Applies rules 2 to 5 of this module to a project, and records in `selection.ignored` what they leave out."""
+    """Applies rules 2 to 6 of this module to a project, and records in `selection.ignored` what they leave out."""
 
     def __init__(self, selection: ProjectFiles) -> None:
         self._selection = selection
@@ -173,7 +176,10 @@ class _Walker:
 
     def walk(self, directory: Path, outer_rules: Sequence[_Rules], is_ignored: bool) -> Iterator[Path]:
         """Yield files and empty directories. An ignored directory is entered only for the files that git tracks."""
-        git_rules = [_Rules.read(directory / ".gitignore", directory), *outer_rules]
+        if (directory / ".git").exists():
+            outer_rules = [*_read_exclude_lists(directory), *outer_rules]
+        ignores_case = any(rules.ignores_case for rules in outer_rules)
+        git_rules = [_Rules.read(directory / ".gitignore", directory, ignores_case), *outer_rules]
         paths = sorted(directory.iterdir())
         if not paths and directory != self._selection.root:
             yield directory
@@ -235,29 +241,49 @@ def _read_outer_rules(root: Path) -> list[_Rules]:
     Rules that ignore the project itself do not apply.
     """
     repository = _find_repository(root)
-    if repository is None:
+    if repository is None or repository == root:
         return []
+    lists = _read_exclude_lists(repository)
     parents = [directory for directory in root.parents if directory.is_relative_to(repository)]
-    rules = [_Rules.read(directory / ".gitignore", directory) for directory in parents]
-    rules.append(_Rules.read(repository / ".git/info/exclude", repository))
-    return [entry for entry in rules if entry.directory == root or not entry.ignores(root, True)]
+    rules = [_Rules.read(directory / ".gitignore", directory, lists[0].ignores_case) for directory in parents]
+    return [entry for entry in (*rules, *lists) if not entry.ignores(root, True)]
+
+
+def _read_exclude_lists(repository: Path) -> list[_Rules]:
+    """Return the rules that git keeps outside the working tree. Without git, they are read from their usual places."""
+    configuration = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")  # noqa: PTH111 - never raises
+    files = (
+        _ask_git(repository, "rev-parse", "--git-path", "info/exclude") or ".git/info/exclude",
+        _ask_git(repository, "config", "--path", "core.excludesFile") or f"{configuration}/git/ignore",
+    )
+    ignores_case = _ask_git(repository, "config", "--bool", "core.ignoreCase") == "true"
+    readable = (repository / file if os.access(repository / file, os.R_OK) else Path(os.devnull) for file in files)
+    return [_Rules.read(file, repository, ignores_case) for file in readable]  # Git also skips the others.
+
+
+def _ask_git(directory: Path, *arguments: str) -> str | None:
+    """Return the output of a git command, or None if it fails."""
+    command = ["git", "-c", "core.fsmonitor=false", *arguments]
+    try:
+        result = subprocess.run(command, cwd=directory, capture_output=True, check=True, timeout=GIT_TIMEOUT_SECONDS)
+    except (OSError, subprocess.SubprocessError):
+        return None
+    return os.fsdecode(result.stdout).removesuffix("\n")
 
 
 def _list_tracked(root: Path) -> set[Path]:
     """Return the files below a directory that git tracks, and the directories that contain them."""
     if _find_repository(root) is None:
         return set()
-    command = ["git", "-c", "core.fsmonitor=false", "ls-files", "-z", "--recurse-submodules"]
-    try:
-        listing = subprocess.run(command, cwd=root, capture_output=True, check=True, timeout=GIT_TIMEOUT_SECONDS).stdout
-    except (OSError, subprocess.SubprocessError):
+    listing = _ask_git(root, "ls-files", "-z", "--recurse-submodules")
+    if listing is None:
         report_warning(
             "`git ls-files` failed here, so files that match .gitignore are left out even if git tracks them"
         )
         return set()
     tracked = set()
-    for name in filter(None, listing.split(b"\0")):
-        path = root / os.fsdecode(name)
+    for name in filter(None, listing.split("\0")):
+        path = root / name
         while path != root and path not in tracked:
             tracked.add(path)
             path = path.parent

@@ -107,6 +107,29 @@ def test_files_that_git_tracks_are_uploaded_unless_they_hold_credentials(tmp_pat
     assert select_files(tmp_path).ignored == ["big/", "lab/data/cache.bin", "log.txt"]
 
 
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "git init -q p && echo private.txt > list && git -C p config core.excludesFile '~/list'",
+        "git init -q p && echo private.txt > list && git config --global core.excludesFile '~/list'",
+        "git init -q p && mkdir -p .config/git && echo private.txt > .config/git/ignore",
+        "git init -q . && mkdir -p p .config/git && echo p/sub/private.txt > .config/git/ignore",
+        "git init -q p && git -C p config core.ignoreCase true && echo PRIVATE.txt > p/.gitignore",
+        "git init -q p && git init -q p/sub && echo private.txt > p/sub/.git/info/exclude",
+        "git init -q main && cd main && git -c user.name=a -c user.email=a@example.com commit -qm a --allow-empty"
+        " && git worktree add -q ../p && echo private.txt > .git/info/exclude",
+    ],
+)
+def test_all_that_git_ignores_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setup: str) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
+    monkeypatch.delenv("GIT_CONFIG_GLOBAL", raising=False)
+    subprocess.run(setup, shell=True, cwd=tmp_path, check=True)
+    write_files(tmp_path / "p/sub", {"private.txt": "", "train.py": ""})
+    subprocess.run(["git", "check-ignore", "-q", "private.txt"], cwd=tmp_path / "p/sub", check=True)
+    assert list_selected(tmp_path / "p") == {"sub/train.py"}
+
+
 def test_empty_directories_are_kept(tmp_path: Path) -> None:
     (tmp_path / "results/plots").mkdir(parents=True)
     target = io.BytesIO()
