@@ -166,6 +166,10 @@ def _open_locked(machine: Machine, local_job: LocalJob, directory: RunDirectory,
             f"this project is a copy, and {run.location.uri} belongs to the original run in {original}; use --name"
             " NEW_NAME or another --store"
         )
+    if run.location is not None and run.location.config.directory is not None:
+        from .stored_run import create_private_run  # Most starts do not need this slow import.
+
+        create_private_run(run.location)
     if previous is not None and "status" in body:
         _report_kept_options(local_job.body, body)
         _follow_move(run, previous)

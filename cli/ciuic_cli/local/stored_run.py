@@ -8,6 +8,7 @@ from concurrent.futures import Future
 
 from ciuic_api.status.job import State
 from ciuic_store.backends.base import StoreError
+from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.backends.factory import open_store
 from ciuic_store.claims import ClaimLog
 from ciuic_store.run_archive import RunArchive
@@ -37,6 +38,17 @@ def read_stored_run(location: RunLocation) -> StoredRun | None:
         raise ClientError(
             f"the store {location.path} cannot be read: {cause}. Check its address and your credentials, or use"
             " --store DIRECTORY to keep the checkpoints on a disk"
+        ) from error
+
+
+def create_private_run(location: RunLocation) -> None:
+    """Keep other users out of a new run on a disk, because it gets copies of private files. Raises ClientError."""
+    try:
+        DirectoryStore(location.config).create_private_run()
+    except StoreError as error:
+        raise ClientError(
+            f"the store {location.path} cannot be written: {error.__cause__ or error}; name another one with --store"
+            " DIRECTORY"
         ) from error
 
 

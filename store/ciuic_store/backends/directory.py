@@ -61,6 +61,14 @@ class DirectoryStore(Store):
         self._claim = config.bucket
         self.location = f"volume {config.bucket}" if config.bucket else f"directory {self._run}"
 
+    def create_private_run(self) -> None:
+        """Create the run's directory for this user alone. One that exists keeps the access that its owner has given."""
+        key = self._run.relative_to(self._root).as_posix()
+        *parents, name = self._split(key)
+        with self._translate_errors(key), self._enter(parents, create=True) as directory, suppress(FileExistsError):
+            os.mkdir(name, 0o700, dir_fd=directory)
+            _sync_directory(directory)
+
     # --- Small objects ---
 
     def get_uri(self, key: str) -> str:

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from ciuic_api.status.job import State
-from ciuic_cli.local import release, stored_run
+from ciuic_cli.local import manifest, release, stored_run
 from ciuic_cli.local.run import Run, predict_start
 from ciuic_store.backends.base import StoreUnreachableError
 from deepseekjob import ClientError
@@ -39,6 +39,20 @@ def hand_over(run: Run) -> None:
 def change_machine(name: str) -> None:
     Path("..", name).mkdir(exist_ok=True)
     os.chdir(Path("..", name))
+
+
+def test_new_run_is_private_until_its_owner_shares_it(store: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manifest, "_find_device", lambda path: path)  # The store is on another disk.
+    Path(store, "local/job").rmdir()
+    Path(store, "local").rmdir()
+    Path(store).chmod(0o777)
+    claim(start(store))
+    run = Path(store, "local/job")
+    assert {path.stat().st_mode & 0o777 for path in (run, *run.iterdir()) if path.is_dir()} == {0o700}
+    assert run.parent.stat().st_mode & 0o777 == 0o777, "others can still begin their own runs"
+    run.chmod(0o750)
+    start(store)
+    assert run.stat().st_mode & 0o777 == 0o750
 
 
 def test_run_that_is_not_released_is_taken_over_only_with_resume(store: str) -> None:
