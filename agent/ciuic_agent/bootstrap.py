@@ -21,7 +21,7 @@ from ciuic_agent.ranks.launch import AttachedLauncher, Launcher
 from ciuic_agent.ranks.parents import Standby
 from ciuic_api.names import AGENT_PATH
 from ciuic_api.wire import agent_config
-from ciuic_store.redaction import register_environment
+from ciuic_store.redaction import register_environment, register_mounted_secrets
 
 
 @dataclass(frozen=True)
@@ -46,6 +46,7 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
         sys.exit(f"{agent_config.ENV} is not set. The agent only runs in pods created by the DeepSeekJob operator.")
     config = agent_config.decode(text)
     register_environment(environ)
+    register_mounted_secrets(config.secret_paths)
     if get_host(config).owns_gpus:
         environ = hide_unassigned_gpus(environ, len(list(Path("/dev").glob("nvidia[0-9]*"))))
     if config.archived_job is not None:

@@ -15,6 +15,7 @@ import yaml
 from pathspec import GitIgnoreSpec
 
 from ciuic_api.decoding import BYTE_ORDER_MARK, UTF_8, detect_encoding, read_sample
+from ciuic_api.secret_formats import TOKEN_FORMATS
 
 NAME_PATTERNS = (
     ".env",
@@ -73,23 +74,6 @@ NAME_PATTERNS = (
     "secrets.yaml",
     "secrets.yml",
 )
-TOKEN_FORMATS = (
-    ("a Hugging Face token", rb"hf_[A-Za-z]{34}"),
-    ("a GitHub token", rb"gh[pousr]_[A-Za-z0-9]{36}"),
-    ("a GitHub token", rb"github_pat_\w{82}"),
-    ("a GitLab token", rb"glpat-[\w-]{20,}"),
-    ("an AWS access key", rb"AKIA[A-Z2-7]{16}"),
-    ("an Alibaba Cloud access key", rb"LTAI[A-Za-z0-9]{20}"),
-    ("a Tencent Cloud access key", rb"AKID[A-Za-z0-9]{32}"),
-    ("a Google API key", rb"AIza[\w-]{35}"),
-    ("an API key", rb"sk-(?:(?:proj|ant|svcacct)-[\w-]{40,}|[A-Za-z0-9]{48}|[0-9a-f]{32})"),
-    ("a Slack token", rb"xox[bp]-\d{10,}-[\w-]{20,}"),
-    ("a PyPI token", rb"pypi-AgE[\w-]{50,}"),
-    ("a Weights & Biases key", rb"WANDB_API_KEY\W{1,6}[0-9a-f]{40}"),
-    ("a Weights & Biases key", rb"wandb(?:_v1_\w{70,}|\.login\(key=.[0-9a-f]{40})"),
-    ("a private key", rb"-----BEGIN [A-Z ]*PRIVATE KEY-----(?:\s|\\n)+[A-Za-z0-9+/]{40,}"),
-)
-"""Each pattern begins with a literal, which makes its search many times faster."""
 MAX_SEARCH_BYTES = 1024**2
 KEY_SEARCH_BYTES = 1024
 OVERLAP_BYTES = 1024
@@ -98,7 +82,8 @@ MIN_DISTINCT_CHARACTERS = 10
 """A token that ends in fewer different characters is a placeholder."""
 
 _NAMES = GitIgnoreSpec.from_lines(NAME_PATTERNS)
-_TOKENS = [(kind, re.compile(pattern + rb"(?![\w+-])")) for kind, pattern in TOKEN_FORMATS]
+_TOKENS = [(kind, re.compile(rf"{prefix}{rest}(?![\w+-])".encode())) for kind, prefix, rest in TOKEN_FORMATS]
+"""In a whole file, one search for each literal prefix is many times faster than one for all."""
 _KEY_FILE = re.compile(rb'(\A\s*|"private_key":\s*")-----BEGIN [A-Z ]*PRIVATE KEY')
 _SECRET_KIND = re.compile(rb"""kind["']?\s*:\s*["']?Secret\b""")
 _PICKLED_STRING = re.compile(rb"X(.)\0\0\0|\x8c(.)", re.DOTALL)

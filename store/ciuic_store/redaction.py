@@ -1,27 +1,33 @@
 """Masking of secrets in text that leaves the pod.
 
-Secrets are registered for the whole process, and all functions are thread-safe. Always redact text before truncating
-it, because a part of a secret is not recognized.
+A secret is either registered for the whole process, or recognized by `ciuic_api.secret_formats`. All functions are
+thread-safe. Always redact text before truncating it, because a part of a secret is not recognized.
 """
 
 import dataclasses
 import json
-import re
+import os
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote, quote_plus, unquote
 
 import msgspec
 
+from ciuic_api import secret_formats
+from ciuic_api.secret_formats import URL_PASSWORD, Span, is_secret_variable
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, STORE_KEYS
 from ciuic_api.wire.messages import Report
 
-MASK = "***"
 MIN_SECRET_CHARACTERS = 6
 """Shorter values are not masked. Secrets also hold settings such as `1` or `false`, which occur in ordinary text."""
 MIN_ACCESS_KEY_ID_CHARACTERS = 16
 """Shorter S3 access key IDs are not masked. They are user names such as `deepseek`, which occur in ordinary text."""
+MIN_FILE_CHARACTERS = 16
+"""Shorter files of a mounted Secret are not masked. They hold settings, such as a user name or a region."""
+MAX_WORD_CHARACTERS = 11
 REPORT_TEXT_FIELDS = frozenset(
     {
         "obstacle",
@@ -52,9 +58,6 @@ REPORT_TEXT_FIELDS = frozenset(
 )
 """These report fields hold free text. The operator acts on all other strings, so they must arrive unchanged."""
 
-_URL_PASSWORD = re.compile(r'://[^\s/:"]*:([^\s/"]+)@')
-_URL_TOKEN = re.compile(r'https?://([^\s/:@"?]+)@', re.IGNORECASE)
-_UNFINISHED_URL = re.compile(r"://([^\s/@]*)$")
 MIN_PREFIX_CHARACTERS = 3
 """A shorter beginning of a secret may remain at the end of an unfinished line."""
 
@@ -90,7 +93,7 @@ def _list_forms(value: str) -> set[str]:
     forms: set[str] = set()
     # Output is processed line by line, so a multi-line value such as a PEM key never appears in one piece.
     parts = [line.strip() for line in value.splitlines()]
-    parts += [unquote(password) for password in _URL_PASSWORD.findall(value)]
+    parts += [unquote(password) for password in URL_PASSWORD.findall(value)]
     for part in parts:
         if len(part) >= MIN_SECRET_CHARACTERS:
             raw = part.encode(errors="surrogateescape")
@@ -103,23 +106,34 @@ def _list_forms(value: str) -> set[str]:
 
 
 def register_environment(environ: Mapping[str, str]) -> None:
-    """Register the store credentials and all values that the operator has marked as coming from a Secret."""
+    """Register the store credentials, the values that are marked as coming from a Secret, and those named like one."""
     for name, value in environ.items():
-        if name not in STORE_KEYS and not name.startswith(REDACT_ENV_PREFIX):
+        if name.endswith("AWS_ACCESS_KEY_ID") and len(value.strip()) < MIN_ACCESS_KEY_ID_CHARACTERS:
             continue
-        if not name.endswith("AWS_ACCESS_KEY_ID") or len(value.strip()) >= MIN_ACCESS_KEY_ID_CHARACTERS:
+        is_declared = name in STORE_KEYS or name.startswith(REDACT_ENV_PREFIX)
+        if is_declared or (is_secret_variable(name, value) and not _is_ordinary_text(name, value)):
             register_secret(value)
 
 
+def _is_ordinary_text(name: str, value: str) -> bool:
+    """Return whether a variable names a file, or holds a word such as a user name. A password may be a word."""
+    is_word = value.isalpha() and len(value) <= MAX_WORD_CHARACTERS and "PASSW" not in name.upper()
+    return is_word or (value.startswith("/") and os.path.exists(value))  # noqa: PTH110 - `Path` raises OSError
+
+
+def register_mounted_secrets(mount_points: Iterable[str]) -> None:
+    """Register the files of one line in these volumes. Longer ones are configurations, with many ordinary lines."""
+    for mount_point in map(Path, mount_points):
+        for path in (mount_point, *mount_point.rglob("*")):  # A mount with `subPath` is a file.
+            with suppress(OSError, UnicodeDecodeError):
+                lines = path.read_text("utf-8-sig").strip().splitlines() if path.is_file() else []
+                if len(lines) == 1 and len(lines[0]) >= MIN_FILE_CHARACTERS:
+                    register_secret(lines[0])
+
+
 def redact(text: str) -> str:
-    """Replace registered secrets and credentials in URLs with `***`."""
-    pieces = []
-    position = 0
-    for start, end in sorted(_find_secrets(text)):
-        if start >= position:
-            pieces += [text[position:start], MASK]
-        position = max(position, end)
-    return "".join(pieces) + text[position:]
+    """Replace registered and recognized secrets with `***`."""
+    return secret_formats.mask(text, _find_secrets(text))
 
 
 def redact_bytes(data: bytes) -> bytes:
@@ -130,8 +144,7 @@ def redact_bytes(data: bytes) -> bytes:
 def redact_unfinished(text: str) -> str:
     """Redact text whose rest has not been written yet. An end that may be the beginning of a secret is removed."""
     text = redact(text)
-    url = _UNFINISHED_URL.search(text)
-    end = url.start(1) if url else len(text)
+    end = secret_formats.find_unfinished_secret(text)
     for secret in _list_secrets():
         start = text.find(secret[:MIN_PREFIX_CHARACTERS], max(len(text) - len(secret), 0))
         while start >= 0 and not secret.startswith(text[start:]):
@@ -145,9 +158,7 @@ def split_outside_secrets(data: bytes, offset: int) -> tuple[bytes, bytes]:
     """Split UTF-8 output at byte `offset`, or after the character or secret that contains this offset."""
     text = data.decode(errors="surrogateescape")
     cut = len(data[:offset].decode(errors="surrogateescape"))
-    # A password is only recognized together with the start of its URL.
-    urls = [match.span() for match in _find_url_credentials(text)]
-    for start, end in sorted([*_find_secrets(text), *urls]):
+    for start, end in sorted(span.context for span in _find_secrets(text)):
         if start < cut < end:
             cut = end
     head = text[:cut].encode(errors="surrogateescape")
@@ -190,16 +201,13 @@ def _list_secrets() -> set[str]:
         return _secrets.union(*_store_keys.values())
 
 
-def _find_secrets(text: str) -> Iterator[tuple[int, int]]:
-    """Yield the start and end of each range to mask. The ranges are unordered and may overlap."""
+def _find_secrets(text: str) -> Iterator[Span]:
+    """Yield the ranges to mask. They are unordered and may overlap."""
     for secret in _list_secrets():
-        start = text.find(secret)
-        while start >= 0:
-            yield start, start + len(secret)
-            start = text.find(secret, start + 1)
-    for match in _find_url_credentials(text):
-        yield match.span(1)
-
-
-def _find_url_credentials(text: str) -> list[re.Match[str]]:
-    return [*_URL_PASSWORD.finditer(text), *_URL_TOKEN.finditer(text)]
+        if secret in text:  # This is faster than `find`, and most lines have no secret.
+            start = text.find(secret)
+            while start >= 0:
+                end = start + len(secret)
+                yield Span(start, end, (start, end))
+                start = text.find(secret, start + 1)
+    yield from secret_formats.find_secrets(text)

@@ -13,6 +13,7 @@ import psutil
 
 from ciuic_agent.ranks.caches import list_own_caches
 from ciuic_agent.saves.disk import is_cache
+from ciuic_api.secret_formats import is_secret_variable
 from ciuic_store import credential_files
 
 _TOOL_DIRECTORIES = (".cache", "__pycache__", "site-packages", "dist-packages", "node_modules")
@@ -31,10 +32,8 @@ _CACHE_VARIABLES = (
     "TRITON_CACHE_DIR",
     "PIP_CACHE_DIR",
 )
-_CREDENTIAL_VARIABLE = re.compile(
-    r"\w*(TOKEN|PASSWORD|SECRET|(API|SECRET|SECRET_ACCESS)_KEY)=(?P<value>\w[\w+/=.-]{11,})"
-)
-"""The form of the value rules out a path, a word, and a setting such as PAD_TOKEN=<|endoftext|>."""
+_CREDENTIAL_VALUE = re.compile(r"\w[\w+/=.-]{11,}")
+"""A file is lost if it has such a value, so the form rules out a path and a word."""
 
 
 def list_caches() -> frozenset[str]:
@@ -75,6 +74,6 @@ def holds_credential(path: str) -> bool:
     """
     if credential_files.has_credential_name(path.lstrip("/")):
         return True
-    matches = (_CREDENTIAL_VARIABLE.fullmatch(f"{name}={value.strip()}") for name, value in os.environ.items())
-    values = [match["value"].encode() for match in matches if match]
+    secrets = (value.strip() for name, value in os.environ.items() if is_secret_variable(name, value))
+    values = [value.encode() for value in secrets if _CREDENTIAL_VALUE.fullmatch(value)]
     return not Path(path).is_symlink() and credential_files.search_file(Path(path), values)

@@ -180,6 +180,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     DISK_PATH."""
     persistent_paths: tuple[str, ...] = ()
     """The mount points of the volumes that outlive the pod."""
+    secret_paths: tuple[str, ...] = ()
+    """The mount points of the user's Secrets, whose values the agent masks."""
     private_shm_directory: str | None = None
     """The path of /dev/shm if it is the operator's volume and no sidecar mounts it. Only then does a restart clean
     it."""

@@ -11,13 +11,13 @@ from pathlib import PurePosixPath
 from ciuic.protocol.units import format_bytes
 from ciuic_api.names import default_run
 from ciuic_api.plurals import format_count
+from ciuic_api.secret_formats import MASK
 from ciuic_api.spec.job_class import JobClass, find_store_path
 from ciuic_api.spec.pod.template import build_effective_template
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_store.forks import has_only_updates
 from ciuic_store.manifest import Manifest
-from ciuic_store.redaction import MASK
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.selection import LATEST, list_current_checkpoints, select_loadable_checkpoint
 from deepseekjob.cluster.job_summary import read_status

@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 from ciuic_api import API_VERSION, KIND, PLURAL
+from ciuic_api.secret_formats import is_secret_variable
 from ciuic_store.credential_files import find_token
 from ciuic_store.redaction import MIN_SECRET_CHARACTERS
 from deepseekjob.cluster.kube import JOBS, Cluster, Json
@@ -23,11 +24,6 @@ from deepseekjob.notices import report_hint, report_warning
 from .task import Task
 
 _SECRET_NAME = re.compile(r".+-run-secret-[0-9a-f]{8}")
-_TOKEN_VARIABLE = re.compile(
-    r"(.*_)?((?<![BE]OS_)(?<!PAD_)(?<!UNK_)TOKEN|SECRET|\w*PASSWORD|PASSWD|(API|ACCESS|SECRET|PRIVATE|WANDB)_?KEY)",
-    re.IGNORECASE,
-)
-_SWITCH = re.compile(r"|0|1|true|false", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -51,7 +47,7 @@ def protect_tokens(task: Task) -> Task:
     for name, value in task.env.items():
         if name in task.secrets:
             raise ClientError(f"{name} is passed with both --env and --secret; remove one of them")
-        if _TOKEN_VARIABLE.fullmatch(name) and not _SWITCH.fullmatch(value):
+        if is_secret_variable(name, value):
             report_warning(f"{name} looks like a token, so it is passed through a Secret; write --secret {name}")
             hidden[name] = value
         else:

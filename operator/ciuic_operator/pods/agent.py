@@ -47,6 +47,7 @@ COPY_TARGET = "/target"
 INHERITED_RESOURCES = ("cpu", "memory", "ephemeral-storage")
 POD_VOLUME_SOURCES = ("configMap", "downwardAPI", "emptyDir", "ephemeral", "image", "projected", "secret")
 """A volume with one of these sources, or with none, ends with its pod."""
+STORE_KEYS_PATH = "/var/run/secrets/ciuic.io/store"
 DISK_VOLUME = "ciuic-disk"
 """This volume has no size limit and adds nothing to the pod's requests, because the size of a save is known only once
 the script runs. The agent uses only the space that the job leaves free."""
@@ -130,6 +131,7 @@ def build_agent_config(
         disk_limit_bytes=sizing.read_limit_bytes(trainer, "ephemeral-storage"),
         volume_limits=_find_volume_limits(pod_spec, trainer),
         persistent_paths=tuple(_list_persistent_mounts(pod_spec, trainer)),
+        secret_paths=tuple(_list_secret_mounts(pod_spec, trainer)),
         private_shm_directory=SHM_PATH if _has_private_shm(pod_spec, trainer) else None,
         prefork=spec.wants_warm_restarts and spec.vendor.forkable and spec.launch_mode is not LaunchMode.RAY,
         startup_hook=spec.hook.mode is HookMode.ENABLED,
@@ -283,6 +285,24 @@ def _list_persistent_mounts(pod_spec: dict[str, Any], trainer: dict[str, Any]) -
             case {"name": name}, {"name": mounted, "mountPath": str(path)}:
                 if name == mounted and volume.keys().isdisjoint(POD_VOLUME_SOURCES) and len(volume) > 1:
                     yield path.rstrip("/")
+
+
+def _list_secret_mounts(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> Iterator[str]:
+    """Yield the mount points of the volumes with Secrets. The store's keys are masked whenever they are used."""
+    for volume, mount in itertools.product(pod_spec["volumes"], trainer["volumeMounts"]):
+        match volume, mount:
+            case {"name": name}, {"name": mounted, "mountPath": str(path)}:
+                if name == mounted and path != STORE_KEYS_PATH and _holds_secret(volume):
+                    yield path
+
+
+def _holds_secret(volume: object) -> bool:
+    match volume:
+        case {"secret": dict()} | {"csi": {"driver": "secrets-store.csi.k8s.io"}}:
+            return True
+        case {"projected": {"sources": list(sources)}}:
+            return any(isinstance(source, dict) and source.get("secret") for source in sources)
+    return False
 
 
 def _has_private_shm(pod_spec: dict[str, Any], trainer: dict[str, Any]) -> bool:

@@ -33,12 +33,11 @@ from ciuic_operator.model.plan import PodBody
 from ciuic_operator.model.world import Job
 
 from . import network_and_memory, sizing
-from .agent import DISK_VOLUME, Platform, build_agent_config, build_store_config, inject_agent
+from .agent import DISK_VOLUME, STORE_KEYS_PATH, Platform, build_agent_config, build_store_config, inject_agent
 from .default_requests import MAX_MEMORY_BYTES_PER_RANK, add_default_requests
 from .security import add_output_volume, add_scratch_volume
 
 TOKEN_SECONDS = 3600
-STORE_KEYS_PATH = "/var/run/secrets/ciuic.io/store"
 MARKER_BYTES = 16 * 1024**2
 """Pods without managed checkpoints get a memory volume of this size, where the agent records the attempt it started."""
 SMALL_TIER_BYTES = 1024**3

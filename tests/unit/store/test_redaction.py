@@ -1,6 +1,7 @@
 """Secrets are masked in all their common spellings, and before text is split or truncated."""
 
 import os
+import string
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from ciuic_api.wire.messages import AgentState, Owner, Report, RunState, StoreSt
 from ciuic_store import redaction
 from ciuic_store.backends import base, credentials, s3
 from ciuic_store.redaction import redact, redact_bytes, redact_report, register_secret
+
+TOKEN = f"hf_{string.ascii_letters[:34]}"
 
 
 @pytest.fixture(autouse=True)
@@ -49,7 +52,88 @@ def test_secrets_and_url_credentials_are_masked(secrets: list[str], text: str, e
     assert redact(text) == redact(expected) == expected
 
 
-@pytest.mark.parametrize("secret", [b"SECRETSECRET", b"https://bob:PASSWORD@host"])
+@pytest.mark.parametrize(
+    ("template", "secret"),
+    [
+        ("+ false --hub_token {}", TOKEN),
+        ("['false', '--token', '{}']", TOKEN),
+        ("令牌{}无效", TOKEN),
+        ("\x1b[1;31m{}\x1b[0m", TOKEN),
+        (r"b'denied:\n{}'", TOKEN),
+        ("Bearer%20{}", f"ghp_{string.ascii_letters[:36]}"),
+        ("Incorrect API key: {}.", f"sk-proj-{string.ascii_letters}"),
+        ("wandb.login(key='{}')", "0123456789" * 4),
+        (r'"-----BEGIN PRIVATE KEY-----\n{}-----END PRIVATE KEY-----"', rf"{string.ascii_letters}\nab+/cd==\n"),
+        ("https://host/a.tar?X-Amz-Expires=60&X-Amz-Signature={}&part=1", "0123abcd"),
+        ("Max retries exceeded with url: /a?X-Amz-Security-Token={} (Caused by", "Fwo%2Fab%3D"),
+        ("<Url>https://host/a?Expires=1&amp;Signature={}</Url>", "ab/c+d%3D"),
+        (r'"https://host/a?sv=1\u0026sig={}"', "abcd%3D"),
+        ("https://host/a?q-sign-algorithm=sha1&q-signature={}", "0123abcd"),
+        ("https://host/send?access_token={}", "0123abcd"),
+        ("+ export DB_PASSWORD='{}' RATE=2", 'pa$$ "word'),
+        ("OPTIONS=--env=TRACKER_API_KEY={} python", "0123abcd"),
+    ],
+)
+def test_secrets_are_recognized_by_their_form(template: str, secret: str) -> None:
+    assert redact(template.format(secret)) == redact(template.format("***")) == template.format("***")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "--max-token-length 512 --tokenizer=deepseek-ai/DeepSeek-V3 ms_per_token=12.345678",
+        "HF_TOKEN_PATH=tokens/huggingface EOS_TOKEN=endoftext STOP_TOKEN=<|im_end|> MAX_TOKEN=100000",
+        'HF_TOKEN=$HF_TOKEN API_KEY="$OTHER_KEY" SSH_PRIVATE_KEY=/etc/keys/private',
+        "from_pretrained(name, token=args.hub_token)",
+        f"task-{'0123abcd' * 4} hf_hub_download",
+        "https://host/a?max_tokens=100000&design=modern&X-Amz-SignedHeaders=host",
+    ],
+)
+def test_settings_and_code_stay_readable(text: str) -> None:
+    assert redact(text) == text
+
+
+def test_variables_that_are_named_like_secrets_are_masked(tmp_path: Path) -> None:
+    secrets = {"HF_TOKEN": "first-value", "PGPASSWORD": "swordfish", "wandb_key": "third-value", "A_SECRET": "/4th+x"}
+    settings = {
+        "HF_TOKEN_PATH": "tokens/huggingface",
+        "EOS_TOKEN": "end-of-text",
+        "STOP_TOKEN": "<|im_end|>",
+        "MAX_TOKEN": "100000",
+        "MINIO_ACCESS_KEY": "deepseek",
+        "SSH_PRIVATE_KEY": str(tmp_path),
+    }
+    redaction.register_environment(secrets | settings)
+    assert {redact(value) for value in secrets.values()} == {"***"}
+    assert [redact(value) for value in settings.values()] == list(settings.values())
+
+
+def test_mounted_files_of_one_long_line_are_masked(tmp_path: Path) -> None:
+    files = {
+        "volume/..2027/nested/token": b"sixteen-letters!\r\n",
+        "volume/..2027/user": b"fifteen-letters\n",
+        "volume/..2027/settings": b"the first line of two\nthe second line of two\n",
+        "volume/..2027/binary": b"\xff" * 20,
+        "file": b"mounted-with-a-sub-path",
+    }
+    for name, content in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_bytes(content)
+    redaction.register_mounted_secrets(str(tmp_path / name) for name in ("volume", "file", "missing"))
+    assert redact("sixteen-letters! mounted-with-a-sub-path") == "*** ***"
+    assert redact("fifteen-letters, the first line of two") == "fifteen-letters, the first line of two"
+
+
+@pytest.mark.parametrize("start", ["got hf_", "/a?sig=", "https://bob:"])
+def test_unfinished_line_has_no_part_of_a_recognized_secret(start: str) -> None:
+    line = start + string.ascii_letters[:34]
+    assert not any("ab" in redaction.redact_unfinished(line[:end]) for end in range(len(line) + 1))
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [b"SECRETSECRET", b"https://bob:PASSWORD@host", TOKEN.encode(), b"?X-Amz-Signature=abc ", b"TRACKER_TOKEN=abcdef "],
+)
 @pytest.mark.parametrize("boundary", [LINE_BYTES, 2 * LINE_BYTES - LOOKAHEAD_BYTES, 2 * LINE_BYTES])
 def test_long_lines_are_not_split_inside_a_secret(secret: bytes, boundary: int) -> None:
     register_secret("SECRETSECRET")

@@ -12,6 +12,7 @@ import msgspec
 
 from ciuic_api import names
 from ciuic_api.schedulers import BRIEF_GATES
+from ciuic_api.secret_formats import find_secrets, mask
 from ciuic_operator.model.node_signals import NO_SIGNALS, Signal, SignalTable, Source, sort_signals
 from ciuic_operator.model.world import Job, Node, Pod
 
@@ -487,5 +488,6 @@ def _describe_exit(container: _Container) -> str:
         return ""
     summary = f"{terminated.reason or 'Terminated'}, exit code {terminated.exit_code}"
     if message := terminated.message.strip():
-        return _shorten(f"{summary}: {message}")
+        # No agent has masked the message of an init container, or that of a container that was killed.
+        return _shorten(f"{summary}: {mask(message, find_secrets(message))}")
     return summary

@@ -112,6 +112,15 @@ def test_only_a_healthy_init_container_is_initializing() -> None:
     assert not is_initializing(state={"terminated": {"exitCode": 0}})
 
 
+def test_secrets_in_the_message_of_an_init_container_are_masked() -> None:
+    failed = {"terminated": {"reason": "Error", "exitCode": 1, "message": "+ curl https://host/a?Signature=abc"}}
+    statuses = {
+        "initContainerStatuses": [container("init", state=failed)],
+        "containerStatuses": [container(state={"waiting": {"reason": "PodInitializing"}})],
+    }
+    assert parse_pod(pod(status=statuses)).pod.init_error.endswith("+ curl https://host/a?Signature=***")
+
+
 def test_unschedulable_message_is_parsed() -> None:
     condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/1 nodes: cpu"}
     assert parse_pod(pod(status={"conditions": [condition]})).pod.unschedulable == "0/1 nodes: cpu"

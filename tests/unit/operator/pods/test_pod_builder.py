@@ -139,6 +139,22 @@ def test_secret_backed_variables_are_marked_for_redaction() -> None:
     assert container["envFrom"] == [*sources, {**secret, "prefix": "CIUIC_REDACT_1_"}]
 
 
+def test_agent_is_told_where_the_users_secrets_are_mounted() -> None:
+    sources = {
+        "plain": {"secret": {"secretName": "tracker"}},
+        "projected": {"projected": {"sources": [{"secret": {"name": "tracker"}}]}},
+        "vault": {"csi": {"driver": "secrets-store.csi.k8s.io"}},
+        "settings": {"projected": {"sources": [{"configMap": {"name": "settings"}}]}},
+    }
+    trainer = {"name": "trainer", "volumeMounts": [{"name": name, "mountPath": f"/{name}"} for name in sources]}
+    volumes = [{"name": name, **source} for name, source in sources.items()]
+    env = environment(
+        checkpoint={"path": "s3://bucket/runs", "secretName": "store"},
+        podTemplate={"spec": {"containers": [trainer], "volumes": volumes}},
+    )
+    assert agent_config.decode(env[agent_config.ENV]["value"]).secret_paths == ("/plain", "/projected", "/vault")
+
+
 @pytest.mark.parametrize(("given", "seconds"), [(None, 30), (1, 30), (600, 300)])
 def test_ranks_get_half_of_the_pod_grace_period(given: int | None, seconds: int) -> None:
     env = environment(podTemplate={"spec": {"terminationGracePeriodSeconds": given}})
