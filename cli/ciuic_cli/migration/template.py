@@ -117,7 +117,8 @@ def preserve_pod_behavior(pod: Json, container: Json, notes: list[str]) -> None:
 def find_accelerator(container: Json, notes: list[str]) -> tuple[Json, int | None]:
     """Return the accelerator fields of the job spec, and the number of devices per pod if it is known."""
     resources = container.get("resources", {})
-    amounts = resources.get("requests", {}) | resources.get("limits", {})
+    requested = resources.get("requests", {}) | resources.get("limits", {})
+    amounts = {str(name): amount for name, amount in requested.items()}  # YAML allows a number as a key.
     devices = {
         name: int(amount) for name, amount in amounts.items() if "/" in name and str(amount).isdecimal() and int(amount)
     }

@@ -47,6 +47,7 @@ def test_typical_job_converts_without_notes() -> None:
     ("source", "ranks", "accelerator"),
     [
         (manifest(replica(resources={"limits": {"nvidia.com/gpu": 0}})), 1, "cpu"),
+        (manifest(replica(resources={"limits": {8: 1}})), 1, "cpu"),
         (manifest(replica(resources=GPUS), nprocPerNode="4"), 4, "nvidia"),
         (manifest(None, replica(2), elasticPolicy={"nProcPerNode": 3}), 3, "cpu"),
         (manifest(replica(command=["torchrun", "--nproc-per-node", "2", "a.py"]), nprocPerNode="4"), 2, "cpu"),
