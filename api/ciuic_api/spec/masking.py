@@ -11,6 +11,8 @@ from .job import JobSpec
 
 MAX_ARCHIVED_CHARACTERS = 12_000
 _SECRET_NAME = re.compile(r"token(?!iz|s)|secret|pass|pwd|key|credential|auth|(^|[-_.])pin$", re.IGNORECASE)
+_SETTING_NAME = re.compile(r"([-_.](length|len|size|dim|path|file|dir)|([be]os|pad|unk)[-_]token)$", re.IGNORECASE)
+"""These name a size, a place or a part of a vocabulary, as `--max-token-length` and `--hf-token-path` do."""
 _OPTION = re.compile(r"-[A-Za-z]|--[A-Za-z][\w.-]{0,48}")
 _NAMED_VALUE = re.compile(
     r"(?<!\S)(?P<name>--[\w.-]{1,64}|\+{0,2}[\w.]{1,64}(?==))(?P<separator>=| +(?!--))(\"[^\"]*\"|'[^']*'|\S+)"
@@ -26,14 +28,18 @@ def mask_secret_options(command: Sequence[str], *, all_variables: bool = False) 
 
     def mask(match: re.Match[str]) -> str:
         name = match["name"]
-        is_masked = _SECRET_NAME.search(name) or (all_variables and name.isupper())
+        is_masked = _suggests_secret(name) or (all_variables and name.isupper())
         return f"{name}{match['separator']}***" if is_masked else match[0]
 
     masked = []
     for previous, word in itertools.pairwise(("", *command)):
-        is_secret = _OPTION.fullmatch(previous) and _SECRET_NAME.search(previous) and not word.startswith("--")
+        is_secret = _OPTION.fullmatch(previous) and _suggests_secret(previous) and not word.startswith("--")
         masked.append("***" if is_secret else _NAMED_VALUE.sub(mask, word))
     return tuple(masked)
+
+
+def _suggests_secret(name: str) -> bool:
+    return bool(_SECRET_NAME.search(name)) and not _SETTING_NAME.search(name)
 
 
 def build_archived_spec(spec: JobSpec) -> dict[str, Any]:

@@ -204,6 +204,7 @@ async def test_job_shows_what_it_runs_and_its_named_metrics(client: Client) -> N
     [
         (["--api-key=abc", "wandb.token=abc", "--lr=1"], ["--api-key=***", "wandb.token=***", "--lr=1"]),
         (["--use-auth", "--tokenizer", "t", "--max-tokens", "9"], None),
+        (["--max-token-length", "512", "HF_TOKEN_PATH=/t", "--eos_token=</s>"], None),
         (
             ["-c", "env HF_TOKEN=a run --v --password 'a b' --lr 1"],
             ["-c", "env HF_TOKEN=*** run --v --password *** --lr 1"],
