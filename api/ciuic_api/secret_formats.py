@@ -51,6 +51,9 @@ _ASSIGNMENT = re.compile(r"=(?<=[A-Z]=)")
 """Only uppercase names count, as `set -x` and `env` print them. In a traceback, `token=args.token` is code."""
 _ASSIGNED_VALUE = re.compile(r"""(['"])?(?![\s$/])(?P<value>(?(1)(?:(?!\1).){6,}|[^\s'"]{6,}))""")
 """A reference to another variable, or a path, is no secret."""
+_OPTION = re.compile(r"""--([\w-]{1,48})(?:=| |', ')'?(?![-$/])(?=[^\s'"]{0,64}\d)([^\s'"]{8,})""", re.ASCII)
+"""An option in a command or in Python's list of its words. The digit tells a value from a word of a help text."""
+_BEARER = re.compile(r"Bearer ([\w.~+/=-]{16,})", re.ASCII)
 
 
 class Span(NamedTuple):
@@ -68,7 +71,7 @@ def is_secret_variable(name: str, value: str) -> bool:
 
 
 def find_secrets(text: str) -> Iterator[Span]:
-    """Yield the tokens, the values of secret variables and the credentials in URLs. They may overlap."""
+    """Yield the tokens, the values of secret variables and options, and the credentials in URLs. They may overlap."""
     for match in _TOKEN.finditer(text):
         before = text[max(match.start() - LOOKBEHIND_CHARACTERS, 0) : match.start()]
         if not _WORD_END.search(before) or _ESCAPE_END.search(before):  # `task-` also ends in `sk-`.
@@ -76,6 +79,12 @@ def find_secrets(text: str) -> Iterator[Span]:
     if "://" in text:
         for match in (*URL_PASSWORD.finditer(text), *_URL_TOKEN.finditer(text)):
             yield Span(*match.span(1), match.span())
+    if "Bearer " in text:
+        yield from (Span(*match.span(1), match.span()) for match in _BEARER.finditer(text))
+    if "--" in text:
+        for match in _OPTION.finditer(text):
+            if is_secret_variable(match[1].replace("-", "_"), match[2]):
+                yield Span(*match.span(2), match.span())
     if "=" in text:
         yield from _find_named_values(text)
 

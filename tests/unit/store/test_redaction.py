@@ -71,6 +71,10 @@ def test_secrets_and_url_credentials_are_masked(secrets: list[str], text: str, e
         ("https://host/a?q-sign-algorithm=sha1&q-signature={}", "0123abcd"),
         ("https://host/send?access_token={}", "0123abcd"),
         ("+ export DB_PASSWORD='{}' RATE=2", 'pa$$ "word'),
+        ("+ python train.py --lr 0.000125 --api-key {} --steps 9", "0123abcd"),
+        ("+ python train.py --hf-token={}", "0123abcd"),
+        ("Command '['false', '--db_password', '{}']' returned", "0123abcd"),
+        ("+ curl -H 'Authorization: Bearer {}' https://host", "abcd.0123abcd-efgh"),
         ("OPTIONS=--env=TRACKER_API_KEY={} python", "0123abcd"),
     ],
 )
@@ -84,6 +88,7 @@ def test_secrets_are_recognized_by_their_form(template: str, secret: str) -> Non
         "--max-token-length 512 --tokenizer=deepseek-ai/DeepSeek-V3 ms_per_token=12.345678",
         "HF_TOKEN_PATH=tokens/huggingface EOS_TOKEN=endoftext STOP_TOKEN=<|im_end|> MAX_TOKEN=100000",
         'HF_TOKEN=$HF_TOKEN API_KEY="$OTHER_KEY" SSH_PRIVATE_KEY=/etc/keys/private',
+        "usage: [--hf-token HF_TOKEN] --eos-token endoftext2; pass --api-key explicitly, or --token --fp16-full",
         "from_pretrained(name, token=args.hub_token)",
         f"task-{'0123abcd' * 4} hf_hub_download",
         "https://host/a?max_tokens=100000&design=modern&X-Amz-SignedHeaders=host",
