@@ -34,6 +34,7 @@ OMISSION_REASONS = {
     ".schedulingPolicy": "a PodGroup always covers all pods and their resources",
     ".minAvailable": "a PodGroup always covers all pods and their resources",
     ".backoffLimit": "the watchdog restarts all ranks after a failure, up to watchdog.restarts.max times",
+    ".podFailurePolicy": "for rules on exit codes, use watchdog.exitCodeRules",
     ".policies": "the watchdog restarts all ranks after a failure, and the job is complete when all have succeeded",
     ".volumes": "add the volumes and their mounts to podTemplate",
     "Overrides": "add these settings to podTemplate",

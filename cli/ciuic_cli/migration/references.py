@@ -39,7 +39,7 @@ def report_references(spec: Json, host_pattern: str) -> Iterator[str]:
                 f"{path} refers to {label[0]}, which the pods no longer have. The label {LABEL_JOB} has the job's name,"
                 " and the command gets the pod's index in NODE_RANK."
             )
-        if name := _VARIABLE_OR_FILE.search(str(value)):
-            yield f"{path} refers to {name[0]}, which the pods no longer have. Use NODE_RANK, NNODES or MASTER_ADDR."
+        if names := ", ".join(dict.fromkeys(_VARIABLE_OR_FILE.findall(str(value)))):
+            yield f"{path} refers to {names}, which the pods no longer have. Use NODE_RANK, NNODES or MASTER_ADDR."
         if ".env[" in path and (expansion := _EXPANSION.search(str(value))):
             yield f"{path} refers to {expansion[0]}, which is now expanded only in the command. Set the variable there."

@@ -139,6 +139,8 @@ AFFINITY = {"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringE
         (with_variable(value="$(MASTER_ADDR):80"), "expanded only in the command"),
         (volcano_job(PLAIN | {"args": ["/etc/volcano/master.host"]}), "refers to /etc/volcano"),
         (volcano_job(PLAIN | {"args": ["$(VC_TASK_INDEX)"]}), "refers to VC_TASK_INDEX"),
+        (volcano_job(PLAIN | {"args": ["/etc/volcano/a $VC_WORKER_HOSTS"]}), "/etc/volcano, VC_WORKER_HOSTS"),
+        (job_set(replicated_job(PLAIN, podFailurePolicy={"rules": [{}]})), "watchdog.exitCodeRules"),
         (volcano_job(PLAIN, worker={"workingDir": "/w"}), "use the setting of master"),
         (volcano_job(PLAIN, minAvailable=1), "spec.minAvailable was not"),
         (volcano_job(PLAIN, plugins={"ssh": []}), "spec.plugins.ssh was not"),
