@@ -318,7 +318,10 @@ def _choose_store(spec: Json, name: str, directory: Path | None, root: Path) -> 
         return
     unused = [key for key in ("path", "run", "s3", "keep", "transferConcurrency") if checkpoint.pop(key, None)]
     if directory is not None or unused:
-        report_hint("The store is not used: the command's saves stay where it writes them, without a second copy.")
+        report_hint(
+            "The store is not used: the command's saves stay where it writes them, without a second copy on the same"
+            " disk. To keep a copy, give --store a directory on another disk, or an S3 address."
+        )
 
 
 def _require_writable(store: Path) -> None:
