@@ -74,7 +74,7 @@ class DatabaseBackups:
         self._errors = OnceLogger(logger)
 
     def refresh(self) -> None:
-        """Back up the open databases that have changed. The watcher goes on during the copies."""
+        """Back up the open databases that have changed. The watcher continues during the copies."""
         tracker = self._tracker
         with self._disk.access():
             backups = {path: backup for path, backup in self._backups.items() if path in tracker.scan.listing}

@@ -33,7 +33,7 @@ def find_name(project: Path, *arguments: str) -> str:
 
 
 def test_qlora_run_survives_a_kill_and_ctrl_c_and_then_answers(project: Path) -> None:
-    arguments = (*ARGUMENTS, "--qlora")
+    arguments = (*ARGUMENTS, "--qlora", "--epochs", "25")  # The run must outlast its first save and a restart.
     name = find_name(project, *arguments)
     with start_command(project, name, *arguments) as run:
         job = run.wait_until(lambda job: job.last_checkpoint is not None)

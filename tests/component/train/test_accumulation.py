@@ -1,5 +1,6 @@
 """Tests that accumulated, distributed gradients equal those of a single process on the full batch."""
 
+import copy
 import ctypes
 import importlib
 import itertools
@@ -49,7 +50,9 @@ def compare_with_one_process() -> None:
             actual = {name: safe_get_full_grad(parameter) for name, parameter in parameters.items()}
             weights = {name: safe_get_full_fp32_param(parameter) for name, parameter in parameters.items()}
             if self.env.rank == 0:
-                single = build_model(self.engine.module.config)
+                config = copy.deepcopy(self.engine.module.config)
+                config._attn_implementation = "sdpa"  # The reference separates the documents with a dense mask.
+                single = build_model(config)
                 single.gradient_checkpointing_disable()
                 isolate_documents(single, END_TOKEN)
                 single.load_state_dict(weights | dict(self.engine.module.named_buffers()), strict=False)

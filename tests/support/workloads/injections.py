@@ -40,7 +40,7 @@ def poison_sample(directory: Path, sample: int, exclusion_limit: int | None = No
         used = {"now": False}
 
         def detect_sample(_module: Any, _args: Any, kwargs: Any) -> None:
-            used["now"] = bool((kwargs["input_ids"] == poisoned_tokens).all(dim=1).any())
+            used["now"] = any(torch.equal(tokens, poisoned_tokens) for tokens in kwargs["input_ids"])
 
         def overflow(_module: Any, _inputs: Any, output: Any) -> Any:
             return output * float("inf") if used["now"] else output
@@ -209,7 +209,9 @@ def _weight(stepper: Any) -> Iterator[None]:
 def _large_weights(stepper: Any) -> Iterator[None]:
     """Scale the weights so that they stay finite but the loss spikes."""
     stepper.engine.wrapped.optimizer.fp32_partitioned_groups_flat[0].data.mul_(30)
-    stepper.engine.module.get_parameter(POISONED_PARAMETER).ds_tensor.data.mul_(30)
+    parameter = stepper.engine.module.get_parameter(POISONED_PARAMETER)
+    parameter.ds_tensor.data.mul_(30)
+    parameter.data.mul_(30)  # This is empty unless the ranks keep the weights gathered.
     yield
 
 
@@ -233,9 +235,13 @@ def _chaos(fault: Chaos) -> Any:
 
 
 def _poison_weight(engine: Any, rank: int) -> None:
+    """Poison the partition of rank 1, and its copy in each rank that keeps the weights gathered, as an update would."""
+    parameter = engine.module.get_parameter(POISONED_PARAMETER)
+    if parameter.numel():
+        parameter.data.view(-1)[parameter.ds_tensor.numel()] = float("nan")
     if rank == 1:
         engine.wrapped.optimizer.fp32_partitioned_groups_flat[0].data[0] = float("nan")
-        engine.module.get_parameter(POISONED_PARAMETER).ds_tensor.data[0] = float("nan")
+        parameter.ds_tensor.data[0] = float("nan")
 
 
 _FAULTS: dict[str, Any] = {
