@@ -1,16 +1,12 @@
 """Tests every page of the dashboard in Chromium with synthetic jobs, and saves screenshots of them."""
 
-import asyncio
 import re
-import threading
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from playwright.sync_api import Page, expect
 
-from ciuic_cli.dashboard.server import Dashboard, start_server
-from tests.support.fakes.sample_cluster import MARKUP, STRAGGLER, SUSPECT, SampleCluster, attach_store
+from tests.support.fakes.sample_cluster import MARKUP, STRAGGLER, SUSPECT, SampleCluster
 
 pytestmark = pytest.mark.suite("pods")
 
@@ -61,31 +57,6 @@ FIND_LOW_CONTRAST = """() => {
   }).map((element) => element.textContent);
 }"""
 """Returns the labels on colored backgrounds that are below the contrast ratio of WCAG 2 AA."""
-
-
-@pytest.fixture
-def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SampleCluster:
-    cluster = SampleCluster()
-    attach_store(cluster, tmp_path, monkeypatch)
-    return cluster
-
-
-@pytest.fixture
-def url(cluster: SampleCluster, page: Page) -> Iterator[str]:
-    """Serve the dashboard in a thread, give the page its token, and return the prefix of the job routes."""
-    loop = asyncio.new_event_loop()
-    dashboard = Dashboard(cluster)
-    thread = threading.Thread(target=loop.run_forever, daemon=True)
-    thread.start()
-    runner, base = asyncio.run_coroutine_threadsafe(start_server(dashboard, 0), loop).result()
-    page.goto(base + dashboard.launch_path)
-    page.wait_for_selector("table")
-    assert dashboard.token not in page.url
-    yield f"{base}/#/jobs/"
-    asyncio.run_coroutine_threadsafe(runner.cleanup(), loop).result()
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join()
-    loop.close()
 
 
 def test_every_page_renders_in_both_themes_and_languages(page: Page, url: str, screenshots: Path) -> None:
@@ -176,16 +147,6 @@ def test_selected_runs_are_overlaid_and_the_address_keeps_the_view(page: Page, u
     expect(page.locator(".reading")).to_have_text([re.compile(r"0\.\d+")] * 2)
     smoothed = page.evaluate("import('/static/charts.js').then(({ smooth }) => smooth([3, null, 6], 0.5))")
     assert smoothed == [3, None, 5]
-
-
-def test_complete_log_has_all_attempts(page: Page, url: str) -> None:
-    for route in (f"{url}research/sweep-1e-4/logs", url.removesuffix("jobs/") + f"{DELETED}/logs"):
-        page.goto(route)
-        if DELETED not in route:
-            page.get_by_role("link", name="Complete log").click()
-        expect(page.locator(".boundary")).to_contain_text(["Attempt 1", "Attempt 2"])
-        page.get_by_role("link", name="Last", exact=True).click()
-        expect(page.locator("pre.log")).to_contain_text("attempt 2 step 1499")
 
 
 def test_list_shows_the_cause_on_a_phone(page: Page, url: str, screenshots: Path) -> None:

@@ -4,6 +4,7 @@ The page sends the token in a header. A cookie would also be sent to every other
 """
 
 import asyncio
+import inspect
 import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -19,7 +20,7 @@ from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.liveness import check_operator
 from deepseekjob.errors import ApiRejectedError, ClientError, NotFoundError
 
-from . import queries
+from . import failures, logs, queries
 from .runs import Stores, StoreUnavailableError
 
 STATIC = Path(__file__).with_name("static")
@@ -48,8 +49,6 @@ SECURITY_HEADERS = {
 NAMESPACE = "{namespace:[a-z0-9][a-z0-9-]*}"
 JOB = f"/api/jobs/{NAMESPACE}/{{name:[a-z0-9][a-z0-9.-]*}}"
 RUN = f"/api/runs/{NAMESPACE}/{{run:[A-Za-z0-9][A-Za-z0-9._-]*(?:~[A-Za-z0-9_][A-Za-z0-9._-]*)*}}"
-LOG = "logs/{rank:[0-9]{1,9}}"
-PAGE = "{page:[1-9][0-9]{0,8}|last}"
 IDLE_CHECK_SECONDS = 10.0
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -92,13 +91,11 @@ class Dashboard:
             f"/api/jobs/{NAMESPACE}": queries.list_jobs,
             JOB: queries.describe_job,
             f"{JOB}/history": queries.get_history,
-            f"{JOB}/failures/{{attempt:[0-9]{{1,9}}}}": queries.describe_failure,
-            f"{JOB}/{LOG}": queries.read_log,
-            f"{JOB}/{LOG}/{PAGE}": partial(queries.read_complete_log, self._stores),
+            f"{JOB}/failures/{{attempt:[0-9]{{1,9}}}}": failures.describe_failure,
             f"/api/runs/{NAMESPACE}": partial(queries.list_deleted_jobs, self._stores),
             RUN: partial(queries.describe_run, self._stores),
             f"{RUN}/history": partial(queries.get_run_history, self._stores),
-            f"{RUN}/{LOG}/{PAGE}": partial(queries.read_run_log, self._stores),
+            **logs.build_routes(self._stores, JOB, RUN),
         }
         for path, query in routes.items():
             app.router.add_get(path, self._make_query_handler(query))
@@ -135,8 +132,12 @@ class Dashboard:
         raise web.HTTPFound(self.start_path)
 
     def _make_query_handler(self, query: Callable[..., object]) -> Handler:
+        """A query declares the URL's query parameters that it takes as keyword-only parameters of type `str`."""
+        parameters = inspect.signature(query).parameters.values()
+        declared = [each.name for each in parameters if each.kind is each.KEYWORD_ONLY and each.annotation is str]
+
         async def handle(request: web.Request) -> web.StreamResponse:
-            arguments = dict(request.match_info)
+            arguments = {name: request.query[name] for name in declared if name in request.query} | request.match_info
             cluster = self._cluster.with_namespace(arguments.pop("namespace", self._cluster.namespace))
             try:
                 result = await asyncio.to_thread(query, cluster, **arguments)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ciuic_api.wire.agent_config import StoreConfig
-from ciuic_cli.dashboard import queries
+from ciuic_cli.dashboard import logs, queries
 from ciuic_cli.dashboard.runs import Stores
 from ciuic_store.backends.factory import open_store
 from ciuic_store.backends.s3 import S3Store
@@ -84,7 +84,7 @@ async def test_log_and_curves_outlive_the_pod_and_the_job(
         with closing(Stores({"path": path, "s3": {"endpoint": s3.endpoint}})) as stores:
             (listed,) = queries.list_deleted_jobs(stores, cluster)["runs"]
             shown = queries.get_run_history(stores, cluster, listed["id"])["samples"]
-            lines = queries.read_run_log(stores, cluster, listed["id"], "0", "1")["lines"]
+            lines = logs.read_run_log(stores, cluster, listed["id"], "0", "1")["lines"]
         assert 0.5 in [sample.get("values.accuracy") for sample in shown]
         assert [line["attempt"] for line in lines if not line["agent"]] == [1, 1, 2]
     finally:

@@ -7,7 +7,8 @@ import { renderFailure } from "./failure.js";
 import { dateTime, t } from "./format.js";
 import { renderArchivedRun, renderJob } from "./job.js";
 import { renderList } from "./list.js";
-import { getLogPage } from "./logs.js";
+import { loadLog, rememberLogScroll } from "./logs.js";
+import { forgetStoreResponses, request, requestOnce, requestSection } from "./requests.js";
 import { PAGE_DEFAULTS, state, update } from "./state.js";
 import { command, empty, pageLink } from "./widgets.js";
 
@@ -15,7 +16,6 @@ const POLL_MILLISECONDS = 3000;
 const LIST_POLL_MILLISECONDS = 5000;
 const TRANSIENT_ERRORS = ["cluster", "server"];
 const root = document.getElementById("app");
-const storeResponses = new Map();
 let timer;
 
 /** Move the token from the address to the storage of this origin, so that copying the address does not share it. */
@@ -33,29 +33,6 @@ function parseRoute() {
   if (section !== "jobs" && section !== "runs") return { section: "jobs", view: "list" };
   return name ? { section, view, namespace, name, argument } : { section, view: "list", namespace };
 }
-
-async function request(...parts) {
-  const headers = { Authorization: `Bearer ${localStorage.getItem("token")}` };
-  const response = await fetch(`/api/${parts.map(encodeURIComponent).join("/")}`, { headers }).catch(() => {
-    throw { kind: "server" };
-  });
-  const body = await response.json().catch(() => ({ kind: response.status === 404 ? "notFound" : "server" }));
-  if (!response.ok) throw body;
-  return body;
-}
-
-/** Reading the store is expensive, so a successful response is reused until another page opens. */
-function requestOnce(...parts) {
-  const key = parts.join("/");
-  const forget = (error) => {
-    storeResponses.delete(key);
-    throw error;
-  };
-  if (!storeResponses.has(key)) storeResponses.set(key, request(...parts).catch(forget));
-  return storeResponses.get(key);
-}
-
-const requestSection = (section, ...parts) => (section === "runs" ? requestOnce : request)(section, ...parts);
 
 /** A run that cannot be read must not hide the others. */
 function loadComparedRun(path) {
@@ -76,11 +53,10 @@ async function load({ section, view, namespace, name, argument }) {
   }
   const get = (...parts) => requestSection(section, namespace, name, ...parts);
   if (view === "failures") return get("failures", argument);
-  const [rank, page] = [argument ?? 0, getLogPage()];
   const [data, history, log] = await Promise.all([
     get(),
     view === "overview" && get("history"),
-    view === "logs" && (page ? requestOnce(section, namespace, name, "logs", rank, page) : get("logs", rank)).catch((error) => ({ error })),
+    view === "logs" && loadLog({ section, namespace, name, argument }),
   ]);
   return { ...data, history, log };
 }
@@ -105,7 +81,7 @@ function navigate() {
   const isTab = ({ name, view }) => name && view !== "failures";
   const isSameJob = previous && isTab(previous) && isTab(route) && ["section", "namespace", "name"].every((key) => previous[key] === route[key]);
   const isSameList = previous?.view === "list" && route.view === "list" && previous.section !== route.section;
-  storeResponses.clear();
+  forgetStoreResponses();
   // Switching tabs keeps the job's header on the screen and the focus on the tab. Showing deleted jobs keeps the selection.
   const kept = isSameList ? { compared: state.compared, filter: state.filter } : {};
   update({ ...PAGE_DEFAULTS, ...kept, route, data: (isSameJob || isSameList) && state.data ? { ...state.data, log: null, archive: null } : null });
@@ -176,11 +152,10 @@ function render() {
   const outage = state.data && state.error && h("div.banner.bad", { role: "alert" },
     h("div", h("strong", t(`error.${state.error.kind}`)), h("p", t("stale", { time: dateTime(state.updatedAt) }))),
   );
-  const log = root.querySelector("#log");
-  const followsLog = !log || log.scrollHeight - log.scrollTop - log.clientHeight < 30;
+  const restoreLogScroll = rememberLogScroll();
   const main = h("main", { tabindex: -1 }, h("div.page", outage || renderOperatorBanner()), h("div.page", renderPage()));
   patchChildren(root, h("div", renderHeader(), main));
-  if (followsLog) root.querySelector("#log")?.scrollTo(0, Number.MAX_SAFE_INTEGER);
+  restoreLogScroll();
   syncCharts();
 }
 

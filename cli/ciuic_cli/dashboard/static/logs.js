@@ -2,20 +2,40 @@
 
 import { h } from "./dom.js";
 import { dateTime, integer, t } from "./format.js";
+import { request, requestOnce } from "./requests.js";
 import { getOption, state, update } from "./state.js";
 import { card, empty, filterInput, pageLink } from "./widgets.js";
+
+let showsAgentLines = true;
 
 const logLink = (rank, page) => pageLink("logs", rank) + (page ? `?page=${page}` : "");
 
 /** Return the requested page of the complete log, or null for the newest lines of a pod. */
-export const getLogPage = () => getOption("page", state.route.section === "runs" ? "1" : null);
+const getLogPage = () => getOption("page", state.route.section === "runs" ? "1" : null);
+
+export function loadLog({ section, namespace, name, argument: rank = 0 }) {
+  const [path, page] = [[section, namespace, name, "logs", rank], getLogPage()];
+  return (page ? requestOnce(...path, page) : request(...path)).catch((error) => ({ error }));
+}
+
+/** Call this before the page is rendered and its result afterwards. A log that was at its end then stays there. */
+export function rememberLogScroll() {
+  const log = document.getElementById("log");
+  const isAtEnd = !log || log.scrollHeight - log.scrollTop - log.clientHeight < 30;
+  return () => isAtEnd && document.getElementById("log")?.scrollTo(0, Number.MAX_SAFE_INTEGER);
+}
+
+function showAgentLines({ target }) {
+  showsAgentLines = target.checked;
+  update();
+}
 
 function renderLines(log, rank) {
   if (!log) return empty(t("loading"), getLogPage() && t("store.slow"));
   if (log.error) return empty(t(`error.${log.error.kind}`), h("p.message", log.error.message));
   if (!log.page && !log.pod) return empty(t("logs.noPod"), t("logs.noPodHelp"), h("a", { href: logLink(rank, 1) }, t("logs.complete")));
   const filter = state.filter.toLowerCase();
-  const lines = log.lines.filter((line) => line.notice || ((state.showAgentLines || !line.agent) && line.text.toLowerCase().includes(filter)));
+  const lines = log.lines.filter((line) => line.notice || ((showsAgentLines || !line.agent) && line.text.toLowerCase().includes(filter)));
   if (!lines.length) return empty(t(log.lines.length ? "noMatch" : "logs.empty"));
   let attempt = null;
   const rows = lines.map((line) => {
@@ -47,7 +67,7 @@ export function renderLogs({ run, log }) {
   const tools = [
     state.route.section === "jobs" && h("div.choices", source(null, "logs.newest"), source(1, "logs.complete")),
     h("label", "Rank", h("input", { id: "rank", type: "number", min: 0, max: run.ranks - 1, value: rank, onchange: selectRank })),
-    h("label", h("input", { type: "checkbox", checked: state.showAgentLines, onchange: ({ target }) => update({ showAgentLines: target.checked }) }), t("logs.agent")),
+    h("label", h("input", { type: "checkbox", checked: showsAgentLines, onchange: showAgentLines }), t("logs.agent")),
     filterInput(),
   ];
   return card(log?.pod && !state.isLocal ? `${log.pod} · ${log.node}` : t("tab.logs"), tools, renderLines(log, rank), renderPager(log, rank));

@@ -13,7 +13,6 @@ export const state = {
   operator: null,
   axis: "step",
   rankMetric: "health",
-  showAgentLines: true,
 };
 
 /** These fields are reset when another page opens. */

@@ -1,18 +1,12 @@
 """Tests the dashboard's access checks and queries without a browser."""
 
-import copy
 import json
 import re
 import time
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-import aiohttp
 import pytest
-from yarl import URL
 
 from ciuic_api.spec.masking import mask_secret_options
 from ciuic_api.status.goodput import STAGES
@@ -26,48 +20,12 @@ from ciuic_store.backends.base import StoreError
 from deepseekjob.cluster import records
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.errors import ClientError
-from tests.support.fakes.sample_cluster import MARKUP, POD_SECRET, STRAGGLER, SUSPECT, SampleCluster, attach_store
+from tests.support.dashboard_client import Client
+from tests.support.fakes.sample_cluster import POD_SECRET, STRAGGLER, SUSPECT
 
 JOB = "/api/jobs/research/moe-236b"
 RUN = "/api/runs/research/research~sweep-1e-3"
 QUERIES = ("/api/jobs", "/api/jobs/research", JOB, f"{JOB}/history", f"{JOB}/failures/3", f"{JOB}/logs/0")
-
-
-@dataclass
-class Client:
-    session: aiohttp.ClientSession
-    url: str
-    dashboard: Dashboard
-    cluster: SampleCluster
-
-    async def request(self, path: str, method: str = "GET", **headers: str) -> aiohttp.ClientResponse:
-        headers = {"Authorization": f"Bearer {self.dashboard.token}"} | headers
-        url = URL(self.url + path, encoded=True)
-        response = await self.session.request(method, url, headers=headers, allow_redirects=False)
-        await response.read()
-        return response
-
-    async def get(self, path: str) -> Any:
-        response = await self.request(path)
-        assert response.status == 200, await response.text()
-        return await response.json()
-
-
-@pytest.fixture(scope="module")
-def cluster() -> SampleCluster:
-    return SampleCluster()
-
-
-@pytest.fixture
-async def client(cluster: SampleCluster) -> AsyncIterator[Client]:
-    for entries in (cluster.requests, cluster.outage, cluster.forbidden):
-        entries.clear()
-    dashboard = Dashboard(cluster)
-    runner, url = await start_server(dashboard, 0)
-    assert [address[0] for address in runner.addresses] == ["127.0.0.1"]
-    async with aiohttp.ClientSession() as session:
-        yield Client(session, url, dashboard, cluster)
-    await runner.cleanup()
 
 
 @pytest.mark.parametrize(
@@ -180,17 +138,6 @@ async def test_only_node_of_a_job_is_not_avoided(client: Client, monkeypatch: py
     assert [step["kind"] for step in (await client.get(f"{JOB}/failures/3"))["next"]] == ["recovered", "inspect"]
 
 
-async def test_log_has_one_rank_and_no_terminal_escapes(client: Client) -> None:
-    lines = (await client.get(f"{JOB}/logs/0"))["lines"]
-    assert (lines[-2]["agent"], lines[-2]["text"]) == (False, MARKUP) and "another rank" not in str(lines)
-
-
-@pytest.fixture
-def connections(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[RunLocation]:
-    monkeypatch.setattr(client.cluster, "objects", copy.deepcopy(client.cluster.objects))
-    return attach_store(client.cluster, tmp_path, monkeypatch)
-
-
 async def test_job_shows_what_it_runs_and_its_named_metrics(client: Client) -> None:
     history = await client.get("/api/jobs/research/sweep-3e-4/history")
     run = history["run"]
@@ -232,21 +179,6 @@ async def test_deleted_jobs_are_read_through_one_connection(client: Client, conn
     assert connections == []
 
 
-@pytest.mark.parametrize(("path", "lines_per_page"), [(RUN, 1000), ("/api/jobs/research/sweep-1e-4", 2000)])
-async def test_pages_add_up_to_the_complete_log(
-    client: Client, connections: list[RunLocation], path: str, lines_per_page: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(queries, "LINES_PER_PAGE", lines_per_page)
-    pages = [await client.get(f"{path}/logs/1/1")]
-    while pages[-1]["has_more"]:
-        pages.append(await client.get(f"{path}/logs/1/{len(pages) + 1}"))
-    texts = [line["text"] for page in pages for line in page["lines"]]
-    assert texts == [f"attempt {attempt} step {step}" for attempt in (1, 2) for step in range(1500)]
-    assert await client.get(f"{path}/logs/1/last") == await client.get(f"{path}/logs/1/99") == pages[-1]
-    client.dashboard._stores.close(time.monotonic() + runs.IDLE_SECONDS)
-    assert connections == [], "a log that was not read to its end must release the store"
-
-
 async def test_store_error_is_not_blamed_on_the_cluster(
     client: Client, connections: list[RunLocation], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -256,7 +188,7 @@ async def test_store_error_is_not_blamed_on_the_cluster(
 
 
 def test_every_text_exists_in_both_languages() -> None:
-    source = (STATIC / "texts.js").read_text()
+    source = "".join(file.read_text() for file in STATIC.glob("texts/*.js"))
     texts = {key: json.loads(pair) for key, pair in re.findall(r'^  "?([\w.]+)"?: (\[.*\]),$', source, re.MULTILINE)}
     for key, (english, chinese) in texts.items():
         assert {*re.findall(r"\{\w+\}", english)} == {*re.findall(r"\{\w+\}", chinese)}, key

@@ -1,0 +1,29 @@
+"""The query of the failure page: one failure with its evidence and the advice for it."""
+
+from deepseekjob.cluster import records
+from deepseekjob.cluster.diagnostics import read_incidents
+from deepseekjob.cluster.job_summary import summarize_job
+from deepseekjob.cluster.kube import Cluster, Json
+from deepseekjob.errors import NotFoundError
+
+from . import advice
+from .incidents import describe_incident
+from .queries import serialize_job
+
+
+def describe_failure(cluster: Cluster, name: str, attempt: str) -> Json:
+    job = cluster.get_job(name)
+    summary = summarize_job(job)
+    incidents, records_error = read_incidents(cluster, job)
+    incident = {incident.attempt: incident for incident in incidents}.get(int(attempt))
+    if incident is None:
+        raise NotFoundError(f"job {name} has no recorded failure in attempt {attempt}")
+    table, _ = records.read_if_allowed(records.read_ranks, cluster, job)
+    return {
+        "job": serialize_job(summary),
+        "incident": describe_incident(incident, summary),
+        "evidence": incident.evidence,
+        "attempts": [each.attempt for each in incidents],
+        "next": advice.suggest_for_incident(summary, incident, incidents, table, cluster.options),
+        "records_error": records_error,
+    }
