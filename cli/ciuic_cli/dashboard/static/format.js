@@ -29,6 +29,21 @@ export const number = optional((value) => {
   return value.toLocaleString("en-US", { maximumSignificantDigits: 4 });
 });
 
+/** Return whether a job's "step" or "loss" was only read from its log. */
+export const isFromLog = (job, figure) => Boolean(job.from_log?.includes(figure));
+
+/** Return a job's step, with a leading "~" if it is approximate. */
+export function stepText(job) {
+  if (!job.step && !job.total_steps) return MISSING;
+  return (job.approximate_step || isFromLog(job, "step") ? "~" : "") + integer(job.step);
+}
+
+/** Return a job's loss with the digits of its status, and a leading "~" if it is approximate. */
+export function lossText(job) {
+  if (job.loss == null) return MISSING;
+  return (isFromLog(job, "loss") ? "~" : "") + job.loss;
+}
+
 export const duration = optional((value) => {
   const seconds = Math.max(0, value);
   if (seconds < 10) return t("unit.s", { n: Number(seconds.toFixed(1)) });
