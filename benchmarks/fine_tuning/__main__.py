@@ -128,6 +128,10 @@ A tuned peer takes one record per pass, does not recompute, and gathers the weig
 {memory_rows}
 
 {compare_preparation(context, dense, directory / "large.jsonl")}
+
+A tuned dense peer does the same matrix products as this trainer, and they take most of a step, \
+so little is left to gain.
+The preparation renders each answer three times, to find its tokens with any chat template.
 """
 
 
