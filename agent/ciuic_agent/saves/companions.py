@@ -21,7 +21,7 @@ from ciuic_store.parts import FileEntry, FileVersion, read_version
 
 MAX_COMPANION_BYTES = 1024**2
 MAX_COMPANIONS = 64
-"""Of more files in one directory and step, those that have changed closest to the save are taken."""
+"""If more files have changed in one directory and step, the agent takes those that changed closest to the save."""
 MAX_STEPS = 4096
 CLOCK_TICK_NS = 20_000_000
 """The times of files come from a coarse clock, which can be this far behind."""

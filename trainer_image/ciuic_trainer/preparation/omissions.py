@@ -29,7 +29,7 @@ class Omissions(msgspec.Struct, kw_only=True):
     """The location and the problem of the first skipped record."""
     unused_columns: list[str] = msgspec.field(default_factory=list)
     notes: list[str] = msgspec.field(default_factory=list)
-    """What the user may not expect of how the files were read, such as an encoding or a title that was left out."""
+    """Facts about the reading that the user may not expect, such as an encoding or a title that was left out."""
     answers: int = 0
     answers_without_reasoning: int = 0
     split_records: int = 0

@@ -54,7 +54,7 @@ def find_remote_files(url: str, env: RankEnv, on_note: OnNote = lambda note: Non
         if matches or (name.startswith(f"{url}/") and is_data_file(name.removeprefix(f"{url}/"))):
             opener = partial(_open_remote, bucket, entry.key, entry.size_bytes)
             found.append(RawFile(name, entry.size_bytes, entry.etag, opener))
-    if not WILDCARD.search(url) and [file.name for file in found] != [url]:
+    if any(file.name.startswith(f"{url}/") for file in found):  # A directory's name can look like a pattern.
         kept = set(choose_directory_files(url, [file.name for file in found], on_note))
         found = [file for file in found if file.name in kept]
     return _require_files(url, found)
