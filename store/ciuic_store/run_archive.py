@@ -105,8 +105,10 @@ class _DroppedPeriod(msgspec.Struct, frozen=True):
 class RunArchive:
     """Reads and writes the archive below a run's prefix. All methods raise StoreError."""
 
-    def __init__(self, store: Store, prefix: str) -> None:
+    def __init__(self, store: Store, prefix: str, last_job: RunSummary | None = None) -> None:
+        """With `last_job`, the curves and the log are those that this job has left, without what later jobs added."""
         self._store = store
+        self._last_job = last_job
         self._prefix = f"{prefix}/archive"
         self._starts = f"{prefix}/starts/"
 
@@ -121,7 +123,8 @@ class RunArchive:
 
     def read_run_start(self) -> int:
         """Return the first attempt of the current run, or 0 if no other run precedes it."""
-        return max(self.list_run_starts(), default=0)
+        last = self._last_job
+        return max((start for start in self.list_run_starts() if last is None or start <= last.attempt), default=0)
 
     def list_run_starts(self) -> list[int]:
         names = (entry.key.removeprefix(self._starts) for entry in self._store.list(self._starts))
@@ -134,12 +137,21 @@ class RunArchive:
             return set()
         return {summary.uid for summary in self.list_summaries() if summary.attempt < start}
 
+    def _list_job_objects(self, directory: str) -> list[ObjectInfo]:
+        """Return the objects whose key has the UID of a job after `directory`, up to those of `last_job`."""
+        if self._last_job is None:
+            return self._store.list(directory)
+        last = _get_order(self._last_job)
+        uids = [summary.uid for summary in self.list_summaries() if _get_order(summary) <= last]
+        prefixes = tuple(f"{directory}{uid}{end}" for uid in {*uids, self._last_job.uid} for end in "./")
+        return [entry for entry in self._store.list(directory) if entry.key.startswith(prefixes)]
+
     # --- Summaries and curves ---
 
     def list_summaries(self) -> list[RunSummary]:
         """Return the jobs that have used the run. The last one has the highest attempt."""
         summaries = (self._read(entry.key, RunSummary) for entry in self._store.list(f"{self._prefix}/jobs/"))
-        return sorted(filter(None, summaries), key=lambda summary: (summary.attempt, summary.created))
+        return sorted(filter(None, summaries), key=_get_order)
 
     def read_summary(self) -> RunSummary | None:
         """Return the job that last trained the run, or None if the run has no archive."""
@@ -151,7 +163,7 @@ class RunArchive:
     def read_history(self) -> History:
         """Return the curves of all jobs of the current run. They have no GPU samples, because no pod sees all GPUs."""
         earlier = {f"{self._prefix}/history/{uid}.json.gz" for uid in self.list_earlier_jobs()}
-        entries = self._store.list(f"{self._prefix}/history/")
+        entries = self._list_job_objects(f"{self._prefix}/history/")
         histories = (self._read(entry.key, History) for entry in entries if entry.key not in earlier)
         with_samples = [history for history in histories if history is not None and history.samples]
         return reduce(extend_history, sorted(with_samples, key=lambda history: history.samples[0].time), History())
@@ -182,7 +194,7 @@ class RunArchive:
         """Return the segments of one job or of all jobs, sorted by pod and position."""
         root = f"{self._prefix}/log/"
         segments = []
-        for entry in self._store.list(root if job_uid is None else f"{root}{job_uid}/"):
+        for entry in self._list_job_objects(root) if job_uid is None else self._store.list(f"{root}{job_uid}/"):
             if match := _SEGMENT.fullmatch(entry.key.removeprefix(root)):
                 incarnation, boot, number, attempt, slot = map(int, match.groups()[1:])
                 segments.append(Segment(match[1], incarnation, Position(boot, number), attempt, slot))
@@ -251,6 +263,10 @@ class RunArchive:
         self._store.put(key, msgspec.json.encode(_DroppedPeriod(min(times), max(times))))
 
 
+def _get_order(summary: RunSummary) -> tuple[int, float]:
+    return summary.attempt, summary.created
+
+
 def select_excess(
     objects: Sequence[ObjectInfo], max_bytes: int, max_count: int, failed_pods: Collection[tuple[int, int]] = ()
 ) -> list[ObjectInfo]:
@@ -303,15 +319,15 @@ def _select_middle(objects: Sequence[ObjectInfo], max_bytes: int, max_count: int
     return by_age[start:end]
 
 
-def list_runs(store: Store, path: str) -> dict[str, RunSummary]:
-    """Return the archived runs directly below `path`, such as `<store path>/<namespace>`, by their prefix.
+def list_runs(store: Store, path: str) -> dict[str, list[RunSummary]]:
+    """Return the jobs of each archived run directly below `path`, such as `<store path>/<namespace>`, by its prefix.
 
     Only the first MAX_LISTED_RUNS directories are read. Raises StoreError.
     """
     root = f"{path.strip('/')}/".lstrip("/")
     prefixes = [f"{root}{name}" for name in store.list_directories(root)[:MAX_LISTED_RUNS]]
-    summaries = run_concurrently(lambda prefix: RunArchive(store, prefix).read_summary(), prefixes, MAX_CONCURRENCY)
-    return {prefix: summary for prefix, summary in zip(prefixes, summaries, strict=True) if summary is not None}
+    runs = run_concurrently(lambda prefix: RunArchive(store, prefix).list_summaries(), prefixes, MAX_CONCURRENCY)
+    return {prefix: jobs for prefix, jobs in zip(prefixes, runs, strict=True) if jobs}
 
 
 def _decompress(data: bytes) -> bytes:

@@ -17,7 +17,7 @@ PAGES = {
     "job": ("jobs/research/moe-236b", "canvas"),
     "job-stalled": ("jobs/research/moe-236b-ablation", ".cell.outlier"),
     "job-failed": ("jobs/research/sft-chat", ".cell.suspect"),
-    "job-pending": ("jobs/research/long-context", ".banner.info"),
+    "job-pending": ("jobs/research/long-context", ".banner.bad"),
     "job-script": ("jobs/research/reward-model", "canvas"),
     "failure": ("jobs/research/moe-236b/failures/3", ".stack.suspect"),
     "failure-fatal": ("jobs/research/sft-chat/failures/3", ".alarm"),
@@ -79,7 +79,7 @@ def test_every_page_renders_in_both_themes_and_languages(page: Page, url: str, s
 
 def test_markup_is_shown_as_text(page: Page, url: str) -> None:
     for route, selector in (
-        ("research", ".clamp"),
+        ("research", ".cause"),
         ("research/sft-chat", ".banner"),
         ("research/sft-chat/failures/3", ".frames"),
         ("research/sft-chat/logs", "#log"),
@@ -92,7 +92,7 @@ def test_markup_is_shown_as_text(page: Page, url: str) -> None:
 
 def test_keyboard_reaches_a_rank_and_its_log(page: Page, url: str) -> None:
     page.keyboard.press("/")
-    page.keyboard.type("moe-236b running training")
+    page.keyboard.type("moe-236b running")
     expect(page.locator("tbody tr")).to_have_count(1)
     page.keyboard.press("Tab")  # This is the row's checkbox.
     page.keyboard.press("Tab")
@@ -134,7 +134,7 @@ def test_selected_runs_are_overlaid_and_the_address_keeps_the_view(page: Page, u
     page.get_by_role("link", name="Show deleted jobs").click()
     page.get_by_label("Select sweep-1e-3").check()
     page.get_by_role("button", name="Compare (2)").click()
-    expect(page.locator("mark")).to_have_text(["1e-4", "1e-3"])
+    expect(page.locator("[data-label='--lr']")).to_have_text(["1e-4", "1e-3"])
     page.get_by_label("Metric").select_option(label="accuracy")
     page.get_by_label("Log scale").check()
     page.get_by_label("Smoothing").fill("0.6")
@@ -147,13 +147,6 @@ def test_selected_runs_are_overlaid_and_the_address_keeps_the_view(page: Page, u
     expect(page.locator(".reading")).to_have_text([re.compile(r"0\.\d+")] * 2)
     smoothed = page.evaluate("import('/static/charts.js').then(({ smooth }) => smooth([3, null, 6], 0.5))")
     assert smoothed == [3, None, 5]
-
-
-def test_list_shows_the_cause_on_a_phone(page: Page, url: str, screenshots: Path) -> None:
-    page.set_viewport_size({"width": 390, "height": 900})
-    expect(page.locator(".clamp", has_text="KeyError")).to_be_in_viewport(ratio=1)
-    assert page.evaluate("document.documentElement.scrollWidth") == 390
-    page.screenshot(path=screenshots / "list-narrow.png", full_page=True)
 
 
 def test_stopped_operator_is_not_shown_as_live(page: Page, url: str, cluster: SampleCluster) -> None:

@@ -28,17 +28,18 @@ def mask_secret_options(command: Sequence[str], *, all_variables: bool = False) 
 
     def mask(match: re.Match[str]) -> str:
         name = match["name"]
-        is_masked = _suggests_secret(name) or (all_variables and name.isupper())
+        is_masked = suggests_secret(name) or (all_variables and name.isupper())
         return f"{name}{match['separator']}***" if is_masked else match[0]
 
     masked = []
     for previous, word in itertools.pairwise(("", *command)):
-        is_secret = _OPTION.fullmatch(previous) and _suggests_secret(previous) and not word.startswith("--")
+        is_secret = _OPTION.fullmatch(previous) and suggests_secret(previous) and not word.startswith("--")
         masked.append("***" if is_secret else _NAMED_VALUE.sub(mask, word))
     return tuple(masked)
 
 
-def _suggests_secret(name: str) -> bool:
+def suggests_secret(name: str) -> bool:
+    """Return whether the value of an option or a variable with this name may be a secret."""
     return bool(_SECRET_NAME.search(name)) and not _SETTING_NAME.search(name)
 
 

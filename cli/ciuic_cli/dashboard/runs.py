@@ -2,10 +2,12 @@
 stores.
 
 A store may be reachable only through a temporary pod, so it is opened when a user asks for it and never by polling. The
-requests that follow share the connection, which is closed after IDLE_SECONDS without one.
+requests that follow share the connection, which is closed after IDLE_SECONDS without one. After a failure, requests get
+the same error for a time that doubles with each failure, so that they cannot start one pod after another.
 """
 
 import json
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -25,9 +27,12 @@ from deepseekjob.cluster.store import locate_deleted_run, open_run_store
 from deepseekjob.errors import ClientError, NotFoundError
 
 IDLE_SECONDS = 120.0
+MIN_BACKOFF_SECONDS = 10.0
 MAX_COMMAND_CHARACTERS = 4000
 ID_SEPARATOR = "~"
 """This character replaces the slashes of a run's directory in addresses. It is not valid in `checkpoint.run`."""
+JOB_SEPARATOR = "~~"
+"""In an address, this precedes the UID of one of the jobs that have used a directory. The default is the last one."""
 
 
 class StoreUnavailableError(ClientError):
@@ -41,6 +46,28 @@ class _Connection:
     store: Store | None = None
     users: int = 0
     used_at: float = 0.0
+    error: str | None = None
+    """The error of the last read, if it has failed."""
+    backoff_seconds: float = 0.0
+    retry_at: float = 0.0
+
+    def check_backoff(self) -> None:
+        remaining = self.retry_at - time.monotonic()
+        if remaining > 0:
+            raise StoreUnavailableError(f"{self.error} (the next try is possible in {math.ceil(remaining)} s)")
+
+    @contextmanager
+    def record_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except (StoreError, ClientError) as error:
+            now = time.monotonic()
+            if now >= self.retry_at:  # Requests that fail together count once.
+                earlier = 0.0 if self.error is None else self.backoff_seconds
+                self.backoff_seconds = min(max(2 * earlier, MIN_BACKOFF_SECONDS), IDLE_SECONDS)
+                self.retry_at = now + self.backoff_seconds
+                self.error = str(error)
+            raise StoreUnavailableError(str(error)) from error
 
 
 class Stores:
@@ -74,21 +101,22 @@ class Stores:
             connection.users += 1
         try:
             with connection.lock:
+                connection.check_backoff()
                 if connection.store is None:
-                    connection.store = connection.resources.enter_context(open_run_store(cluster, location))
-            yield connection.store
-        except (StoreError, ClientError) as error:
-            with self._lock:
-                is_only_user = connection.users == 1
-                if is_only_user:  # The next request reads the Secret again, which may have been corrected.
-                    self._connections.pop(key, None)
-            if is_only_user:
-                connection.resources.close()
-            raise StoreUnavailableError(str(error)) from error
+                    with connection.record_failure():
+                        connection.store = connection.resources.enter_context(open_run_store(cluster, location))
+            with connection.record_failure():
+                yield connection.store
+            if time.monotonic() >= connection.retry_at:  # No other request has failed meanwhile.
+                connection.error = None
         finally:
-            with self._lock:
+            with ExitStack() as closing, self._lock:
                 connection.users -= 1
                 connection.used_at = time.monotonic()
+                # The next request reads the Secret again, which may have been corrected.
+                if connection.error is not None and not connection.users:
+                    closing.enter_context(connection.resources.pop_all())
+                    connection.store = None
 
     def close(self, idle_at: float | None = None) -> None:
         """Close all stores, or only those that are idle at a time of the monotonic clock."""
@@ -115,6 +143,7 @@ def describe_job_run(job: Json, summary: JobSummary) -> Json:
         "name": summary.name,
         "state": summary.state,
         "reason": summary.reason,
+        **summary.model_dump(mode="json", include={"step", "approximate_step", "from_log"}),
         "command": _prepare_command(tuple(get_command(spec))),
         "image": summary.image or spec.get("image"),
         "owner": get_annotations(job).get(ANNOTATION_OWNER),
@@ -134,13 +163,13 @@ def describe_archived_run(summary: RunSummary) -> Json:
 
 
 def _prepare_command(command: tuple[str, ...]) -> list[str]:
-    """Mask what looks like a secret, because pages end up in screenshots.
+    """Mask variables and what looks like a secret, because pages end up in screenshots.
 
     Limit the size, because it may hold a script.
     """
     words: list[str] = []
     remaining = MAX_COMMAND_CHARACTERS
-    for word in map(redact, mask_secret_options(command)):
+    for word in map(redact, mask_secret_options(command, all_variables=True)):
         if len(word) > remaining:
             return [*words, f"{word[: max(remaining, 0)]}…"]
         words.append(word)

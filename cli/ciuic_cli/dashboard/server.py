@@ -44,11 +44,9 @@ SECURITY_HEADERS = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
-# These patterns keep request text from changing the path or the query of a Kubernetes API call, and from
-# naming a directory outside the store's path.
-NAMESPACE = "{namespace:[a-z0-9][a-z0-9-]*}"
-JOB = f"/api/jobs/{NAMESPACE}/{{name:[a-z0-9][a-z0-9.-]*}}"
-RUN = f"/api/runs/{NAMESPACE}/{{run:[A-Za-z0-9][A-Za-z0-9._-]*(?:~[A-Za-z0-9_][A-Za-z0-9._-]*)*}}"
+NAMESPACE = f"{{namespace:{queries.NAMESPACE_PATTERN}}}"
+JOB = f"/api/jobs/{NAMESPACE}/{{name:{queries.JOB_PATTERN}}}"
+RUN = f"/api/runs/{NAMESPACE}/{{run:{queries.RUN_PATTERN}}}"
 IDLE_CHECK_SECONDS = 10.0
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -95,6 +93,7 @@ class Dashboard:
             f"/api/runs/{NAMESPACE}": partial(queries.list_deleted_jobs, self._stores),
             RUN: partial(queries.describe_run, self._stores),
             f"{RUN}/history": partial(queries.get_run_history, self._stores),
+            "/api/differences": partial(queries.compare_runs, self._stores),
             **logs.build_routes(self._stores, JOB, RUN),
         }
         for path, query in routes.items():

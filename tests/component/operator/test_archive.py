@@ -76,7 +76,7 @@ async def test_log_and_curves_outlive_the_pod_and_the_job(
         assert samples == {(1, 1, 1.0), (2, 2, 0.5)}
         assert {"accuracy": 0.5} in [each.values for each in archive.read_history().samples]
         assert store.get(f"runs/{job.namespace}/tiny/archive/failed.json")[0] == b"[[1,0]]"
-        (summary,) = list_runs(store, f"runs/{job.namespace}").values()
+        ((summary,),) = list_runs(store, f"runs/{job.namespace}").values()
         assert (summary.name, summary.state, summary.attempt, summary.step) == ("tiny", "Complete", 2, 2)
         assert summary.command[-2] == "--api-key" and "-secret" not in repr(summary)
 
@@ -130,7 +130,7 @@ async def test_drained_pod_stores_the_results_and_the_completion_before_the_job_
         assert status["attempt"] == 1
         assert "did not record" not in status["message"]
         store = open_store(StoreConfig(bucket="shared", prefix="runs", directory=str(volume)))
-        (summary,) = list_runs(store, f"runs/{job.namespace}").values()
+        ((summary,),) = list_runs(store, f"runs/{job.namespace}").values()
         assert summary.state == "Complete"
     finally:
         kubelet.cancel()

@@ -26,7 +26,7 @@ def list_files(golden: GoldenCluster, job: str, pattern: str) -> list[Path]:
 
 def test_runs_are_listed_with_their_summaries(golden: GoldenCluster) -> None:
     store, _ = golden.open_store("script")
-    runs = {summary.name: summary for summary in list_runs(store, "runs/team").values()}
+    runs = {summary.name: summary for *_, summary in list_runs(store, "runs/team").values()}
     states = {name: summary.final_state for name, summary in runs.items()}
     assert states == {"script": "Suspended", "trainer": "Suspended", "finished": "Complete"}
     for name, summary in runs.items():

@@ -1,7 +1,7 @@
 // Routes, polls the local server and renders the frame around each page.
 
 import { syncCharts } from "./charts.js";
-import { listComparedRuns, renderComparison } from "./compare.js";
+import { loadComparison, renderComparison } from "./compare.js";
 import { h, patchChildren } from "./dom.js";
 import { renderFailure } from "./failure.js";
 import { dateTime, t } from "./format.js";
@@ -34,17 +34,9 @@ function parseRoute() {
   return name ? { section, view, namespace, name, argument } : { section, view: "list", namespace };
 }
 
-/** A run that cannot be read must not hide the others. */
-function loadComparedRun(path) {
-  return requestSection(...path, "history").then(
-    (history) => ({ path, run: history.run, history }),
-    (error) => (["notFound", "forbidden", "store"].includes(error.kind) ? { path, error } : Promise.reject(error)),
-  );
-}
-
 async function load({ section, view, namespace, name, argument }) {
   if (!state.defaultNamespace) ({ namespace: state.defaultNamespace, is_local: state.isLocal } = await request("session"));
-  if (view === "compare") return { runs: await Promise.all(listComparedRuns().map(loadComparedRun)) };
+  if (view === "compare") return loadComparison();
   if (view === "list") {
     const selected = namespace || state.defaultNamespace;
     if (selected === "*") return request("jobs");
@@ -82,9 +74,8 @@ function navigate() {
   const isSameJob = previous && isTab(previous) && isTab(route) && ["section", "namespace", "name"].every((key) => previous[key] === route[key]);
   const isSameList = previous?.view === "list" && route.view === "list" && previous.section !== route.section;
   forgetStoreResponses();
-  // Switching tabs keeps the job's header on the screen and the focus on the tab. Showing deleted jobs keeps the selection.
-  const kept = isSameList ? { compared: state.compared, filter: state.filter } : {};
-  update({ ...PAGE_DEFAULTS, ...kept, route, data: (isSameJob || isSameList) && state.data ? { ...state.data, log: null, archive: null } : null });
+  // Switching tabs keeps the job's header on the screen and the focus on the tab.
+  update({ ...PAGE_DEFAULTS, route, data: (isSameJob || isSameList) && state.data ? { ...state.data, log: null, archive: null } : null });
   if (previous && !isSameJob && !isSameList) {
     scrollTo(0, 0);
     root.querySelector("main").focus({ preventScroll: true });
@@ -130,9 +121,12 @@ function renderHeader() {
 }
 
 function renderError({ kind = "server", message }) {
-  const needsLaunch = kind === "token" || kind === "server";
+  const { section, namespace, name } = state.route;
+  const needsLaunch = ["token", "noToken", "server"].includes(kind);
   const details = needsLaunch ? command(`${state.isLocal ? "deepseekjob" : "kubectl deepseek"} dashboard`) : h("p.message", message);
-  return h("div.card", { role: "alert" }, empty(t(`error.${kind}`), t(`error.${kind}.help`), details));
+  const mayBeDeleted = kind === "notFound" && section === "jobs" && name;
+  const archive = mayBeDeleted && h("a", { href: `#/runs/${namespace}?filter=${name}` }, t("archive.find"));
+  return h("div.card", { role: "alert" }, empty(t(`error.${kind}`), t(`error.${kind}.help`), details, archive));
 }
 
 function renderPage() {

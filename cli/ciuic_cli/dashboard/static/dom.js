@@ -18,6 +18,9 @@ export function h(description, ...children) {
   return element;
 }
 
+/** Return the text of an element, with spaces between its parts. */
+export const readText = (node) => (node.nodeType === Node.TEXT_NODE ? node.data : [...node.childNodes].map(readText).join(" "));
+
 /** Make an element's children equal to those of `wanted`. Reusing nodes preserves focus, selection and scrolling. */
 export function patchChildren(element, wanted) {
   const current = [...element.childNodes];

@@ -10,7 +10,9 @@ function buildUrl(parts) {
 }
 
 export async function request(...parts) {
-  const headers = { Authorization: `Bearer ${localStorage.getItem("token")}` };
+  const token = localStorage.getItem("token");
+  if (!token) throw { kind: "noToken" };
+  const headers = { Authorization: `Bearer ${token}` };
   const response = await fetch(buildUrl(parts), { headers }).catch(() => {
     throw { kind: "server" };
   });
@@ -19,11 +21,11 @@ export async function request(...parts) {
   return body;
 }
 
-/** Reading the store is expensive, so a successful response is reused until another page opens. */
+/** Reading the store can start a pod, so its response is reused until another page opens, even if it is an error. */
 export function requestOnce(...parts) {
   const key = buildUrl(parts);
   const forget = (error) => {
-    storeResponses.delete(key);
+    if (error.kind !== "store") storeResponses.delete(key);
     throw error;
   };
   if (!storeResponses.has(key)) storeResponses.set(key, request(...parts).catch(forget));

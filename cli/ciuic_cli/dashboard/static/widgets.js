@@ -1,7 +1,7 @@
 // Elements that several pages use.
 
 import { h } from "./dom.js";
-import { MISSING, ago, dateTime, duration, integer, t } from "./format.js";
+import { MISSING, ago, dateTime, duration, integer, stepText, t } from "./format.js";
 import { state, update } from "./state.js";
 
 const STATE_TONES = { Running: "good", Complete: "neutral", Failed: "bad", Restarting: "warn", Pending: "info", Starting: "info" };
@@ -12,7 +12,7 @@ export const jobLink = (job, ...rest) => `#/${["jobs", job.namespace, job.name, 
 export const pageLink = (...rest) => `#/${[state.route.section, state.route.namespace, state.route.name, ...rest].map(encodeURIComponent).join("/")}`;
 export const isStalled = (job) => job.reason === "NoProgress";
 export const isActive = (job) => !["Complete", "Failed", "Suspended"].includes(job.state);
-export const jobTone = (job) => (isStalled(job) ? "bad" : (STATE_TONES[job.state] ?? "neutral"));
+export const jobTone = (job) => (isStalled(job) || job.is_blocked ? "bad" : (STATE_TONES[job.state] ?? "neutral"));
 export const listWarnings = (job) => job.other_warnings;
 export const pill = (tone, text) => h(`span.pill.${tone}`, text);
 export const statePill = (job) => pill(jobTone(job), t(`state.${isStalled(job) ? "Stalled" : (job.state ?? "Unknown")}`));
@@ -27,9 +27,11 @@ export function stat(label, value, note) {
   return h("div.stat", h("dt", label), h("dd", h("div.value", value), h("div.note", note)));
 }
 
+/** Each cell has its heading as a label, for narrow pages that show a row as a block. */
 export function table(headings, rows) {
   const head = h("thead", h("tr", headings.map((heading) => h("th", { scope: "col" }, heading))));
-  return h("div.scroll", h("table", head, h("tbody", rows.map((row) => h("tr", row.map((cell) => h("td", cell ?? MISSING)))))));
+  const renderRow = (row) => h("tr", row.map((cell, index) => h("td", { "data-label": headings[index] }, cell ?? MISSING)));
+  return h("div.scroll", h("table", head, h("tbody", rows.map(renderRow))));
 }
 
 export function progressBar(job) {
@@ -56,9 +58,9 @@ export function choices(label, options, selected, select) {
   return h("div.choices", { role: "group", "aria-label": label }, buttons);
 }
 
-export function filterInput() {
-  const oninput = ({ target }) => update({ filter: target.value });
-  return h("input", { id: "filter", type: "search", "aria-label": t("filter"), placeholder: `${t("filter")} ( / )`, value: state.filter, oninput });
+export function filterInput(value = state.filter, change = (filter) => update({ filter })) {
+  const oninput = ({ target }) => change(target.value);
+  return h("input", { id: "filter", type: "search", "aria-label": t("filter"), placeholder: `${t("filter")} ( / )`, value, oninput });
 }
 
 export function formatDevices({ accelerator, ranks }) {
@@ -97,10 +99,7 @@ export function formatResume(resume) {
   return resume.is_data_compared || resume.isDataCompared ? t("verifiedWithData") : t(`resume.${resume.outcome}`);
 }
 
-export function formatStep(job) {
-  if (!job.step && !job.total_steps) return MISSING;
-  return job.approximate_step ? h("abbr", { title: t("approximateStep") }, `~${integer(job.step)}`) : integer(job.step);
-}
+export const formatStep = (job) => (job.approximate_step ? h("abbr", { title: t("approximateStep") }, stepText(job)) : stepText(job));
 
 export const suggestion = (step) => step?.command && command(step.command);
 

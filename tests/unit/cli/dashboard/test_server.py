@@ -3,6 +3,8 @@
 import json
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
 from typing import Any
 from unittest.mock import Mock
 
@@ -11,16 +13,21 @@ import pytest
 from ciuic_api.spec.masking import mask_secret_options
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import State
+from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.messages import Throttle, Tier
 from ciuic_cli.dashboard import queries, runs
 from ciuic_cli.dashboard.incidents import IncidentState
 from ciuic_cli.dashboard.rank_grid import Health
 from ciuic_cli.dashboard.server import STATIC, Dashboard, start_server
 from ciuic_store.backends.base import StoreError
+from ciuic_store.backends.directory import DirectoryStore
+from ciuic_store.run_archive import RunArchive
 from deepseekjob.cluster import records
+from deepseekjob.cluster.job_log import LogFilter, read_archived_log
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.errors import ClientError
 from tests.support.dashboard_client import Client
+from tests.support.fakes import crowded_cluster
 from tests.support.fakes.sample_cluster import POD_SECRET, STRAGGLER, SUSPECT
 
 JOB = "/api/jobs/research/moe-236b"
@@ -54,6 +61,10 @@ async def test_server_is_not_a_proxy(client: Client) -> None:
         f"{JOB}/logs/0,a=b",
         "/api/runs/research/a~..~..~b",
         "/api/runs/research/a%2F..%2Fb",
+        "/api/differences",
+        "/api/differences?runs=jobs/research/..",
+        "/api/differences?runs=runs/research/a~..~b",
+        f"/api/differences?runs={'jobs/research/a,' * 8}jobs/research/a",
         "/static/../server.py",
         "/static/%2e%2e/server.py",
     ):
@@ -167,11 +178,14 @@ async def test_deleted_jobs_are_read_through_one_connection(client: Client, conn
         await client.get(path)
     assert connections == [], "polling must not start a pod"
     listed = (await client.get("/api/runs/research"))["runs"]
-    assert {run["id"]: run["state"] for run in listed} == {"research~sweep-1e-3": "Complete", "chosen": None}
+    assert {run["id"]: run["state"] for run in listed} == {
+        "research~sweep-1e-3~~sweep-1e-3": "Complete",
+        "chosen~~chosen": None,
+    }
     history = await client.get(f"{RUN}/history")
     assert history["samples"][-1]["step"] > 2990 and POD_SECRET not in json.dumps([listed, history])
     assert (await client.request("/api/runs/research/missing")).status == 404
-    assert await client.get("/api/runs/empty") == {"uri": None, "runs": []}
+    assert await client.get("/api/runs/empty") == {"stores": [], "runs": []}
     stores = client.dashboard._stores
     stores.close(time.monotonic() - 1)
     assert len(connections) == 1
@@ -185,6 +199,55 @@ async def test_store_error_is_not_blamed_on_the_cluster(
     monkeypatch.setattr(queries, "list_runs", Mock(side_effect=StoreError("the key is wrong")))
     assert await (await client.request("/api/runs/research")).json() == {"kind": "store", "message": "the key is wrong"}
     assert connections == []
+
+
+def test_failed_store_backs_off_until_it_works(cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(monotonic=Mock(return_value=0))
+    open_store = Mock(side_effect=ClientError("it is unreachable"))
+    monkeypatch.setattr(runs, "time", clock)
+    monkeypatch.setattr(runs, "open_run_store", open_store)
+    stores = runs.Stores({})
+
+    def count_tries(second: int, error: Exception | None = None) -> int:
+        clock.monotonic.return_value = second
+        before = open_store.call_count
+
+        def read(_: int) -> None:
+            with (
+                suppress(runs.StoreUnavailableError),
+                stores.open(cluster, RunLocation(namespace="a", path="", run="")),
+            ):
+                if error:
+                    raise error
+
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(read, range(4)))
+        return open_store.call_count - before
+
+    tries = {second: count for second in range(0, 400, 5) if (count := count_tries(second))}
+    assert tries == dict.fromkeys([0, 10, 30, 70, 150, 270, 390], 1)
+    open_store.side_effect = lambda *_: nullcontext(Mock())
+    assert [count_tries(510), count_tries(511, StoreError("it is gone")), count_tries(520), count_tries(521)] == [
+        1,
+        0,
+        0,
+        1,
+    ]
+
+
+async def test_every_job_of_a_reused_name_has_what_it_left(client: Client, connections, tmp_path) -> None:
+    store = DirectoryStore(StoreConfig(bucket="shared", prefix="", directory=str(tmp_path)))
+    crowded_cluster.add_reused_name(store, client.cluster.now)
+    crowded_cluster.add_job(client.cluster, "again-3", {})  # It has the UID of the third job.
+    listed = [run["id"] for run in (await client.get("/api/runs/research"))["runs"] if run["name"] == "again"]
+    assert listed == ["research~again~~again-2", "research~again~~again-1"]
+    for run, jobs in zip([*listed, "research~again"], ([1, 2], [1], [3]), strict=True):
+        history = await client.get(f"/api/runs/research/{run}/history")
+        assert [sample["step"] for sample in history["samples"]] == jobs
+        location, job = queries.find_run(client.dashboard._stores, client.cluster, run)
+        lines = read_archived_log(RunArchive(store, location.prefix, job), LogFilter())
+        assert [line.text for line in lines] == [f"job {number}" for number in jobs]
+    assert (await client.request("/api/runs/research/research~again~~other")).status == 404
 
 
 def test_every_text_exists_in_both_languages() -> None:

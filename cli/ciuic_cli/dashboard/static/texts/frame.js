@@ -26,6 +26,8 @@ export const TEXTS = {
 
   "error.token": ["This link has expired", "链接已失效"],
   "error.token.help": ["Each start has a new token. Open the full link that this command prints:", "每次启动都会生成新的令牌。请打开以下命令输出的完整链接："],
+  "error.noToken": ["This address lacks the token", "此地址缺少令牌"],
+  "error.noToken.help": ["Open the full link that this command prints:", "请打开以下命令输出的完整链接："],
   "error.server": ["The dashboard process is not responding", "仪表盘进程无响应"],
   "error.server.help": ["Check its terminal, or start it again:", "请检查其终端输出，或重新启动："],
   "error.cluster": ["The Kubernetes API server is not responding", "Kubernetes API Server 无响应"],
@@ -37,7 +39,7 @@ export const TEXTS = {
   "error.notFound": ["Not found", "未找到"],
   "error.notFound.help": ["It may have been deleted, or the address is wrong.", "对象可能已被删除，或地址有误。"],
   "error.store": ["The store cannot be read", "无法读取存储"],
-  "error.store.help": ["Check the store's address and your permissions. The page retries automatically.", "请检查存储地址和你的权限，页面会自动重试。"],
+  "error.store.help": ["Check the store's address and your permissions, and then reload this page.", "请检查存储地址和你的权限，然后刷新此页面。"],
   "store.slow": ["If the store is not reachable from this machine, a temporary pod reads it. That takes a few seconds.", "如果本机无法访问存储，将由一个临时 Pod 读取，需要几秒钟。"],
   "records.forbidden": ["Curves, ranks and stack traces need read access to deepseekjobrecords.", "查看曲线、rank 和调用栈需要 deepseekjobrecords 的读取权限。"],
 

@@ -109,8 +109,10 @@ def test_newest_job_is_read_and_named_wherever_its_run_is(bucket, caplog, older,
     run_id = _find_route(bucket.cluster, "tiny", {}).rpartition("/")[2]
     with closing(runs.Stores({})) as stores:
         assert queries.describe_run(stores, bucket.cluster, run_id)["uri"] == uri
-        listed = queries.list_deleted_jobs(stores, bucket.cluster)["runs"]
-    assert listed[0]["id"] == run_id and len(listed) == (1 if older == newer else 2)
+        listed = queries.list_deleted_jobs(stores, bucket.cluster)
+        pages = [queries.describe_run(stores, bucket.cluster, run["id"]) for run in listed["runs"]]
+    assert [page["run"]["attempt"] for page in pages] == [2, 1] and pages[0]["uri"] == uri
+    assert all(page["uri"].startswith(tuple(f"{path}/" for path in listed["stores"])) for page in pages)
 
 
 def test_options_select_an_older_run(bucket) -> None:
@@ -172,7 +174,7 @@ def test_run_that_cannot_be_read_is_not_replaced_by_an_older_one(bucket, monkeyp
     with pytest.raises(ClientError, match="links to a run that cannot be read"):
         bucket.download()
     with closing(runs.Stores({})) as stores:
-        assert [run["id"] for run in queries.list_deleted_jobs(stores, bucket.cluster)["runs"]] == ["x~tiny"]
+        assert [run["id"] for run in queries.list_deleted_jobs(stores, bucket.cluster)["runs"]] == ["x~tiny~~uid-1"]
 
 
 def test_job_whose_keys_cannot_write_the_link_is_still_archived(bucket, monkeypatch) -> None:
