@@ -22,7 +22,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from itertools import groupby
+from functools import partial
+from itertools import dropwhile, groupby
 
 from ciuic_api.names import JSON_RECORD_PREFIX
 from ciuic_api.pod_log import LINES_PER_MARKER, LogLine, Position, has_position, parse_line, parse_marker
@@ -43,6 +44,8 @@ POD_STATUS_POLLS = 40
 TAIL_FACTOR = 50
 MAX_QUEUED_LINES = 10_000
 MAX_INCARNATIONS = 1_000_000
+LINE_OVERHEAD_BYTES = 500
+"""The approximate memory that a parsed line takes in addition to its text."""
 
 StoreOpener = Callable[[Cluster, RunLocation], AbstractContextManager[Store]]
 ArchiveOpener = Callable[[], AbstractContextManager[RunArchive]]
@@ -59,7 +62,7 @@ class LogFilter:
     attempt: int | None = None
     agent: bool = True
     """Whether the lines of the agents are included."""
-    records: bool = False
+    records: bool | None = False
     """If true, only structured JSON records are shown. If false, they are hidden."""
 
     @classmethod
@@ -81,7 +84,7 @@ class LogFilter:
             return self.agent and not self.records
         if self.ranks is not None and line.rank not in self.ranks:
             return False
-        if JSON_RECORD_PREFIX.match(line.text):
+        if self.records is not None and JSON_RECORD_PREFIX.match(line.text):
             return self.records and not line.is_unfinished
         return not self.records
 
@@ -98,6 +101,20 @@ def read_archived_log(archive: RunArchive, selection: LogFilter, tail: int | Non
     pods = groupby(shown, lambda segment: (segment.job_uid, segment.incarnation))
     logs = [_read_stored(archive, list(segments), selection, tail) for _, segments in pods]
     return _merge_pods([*logs, archive.list_notices()], selection, tail)
+
+
+def read_container(
+    cluster: Cluster, pod: PodSummary, tail: int | None, max_bytes: float, *, previous: bool = False
+) -> list[LogLine]:
+    """Return the last `tail` lines of a container, or as many as fit into `max_bytes` of memory. Raises ClientError."""
+    texts = deque[str]()
+    size_bytes = 0
+    for text in cluster.log_lines(pod.name, previous=previous, tail=tail, timestamps=True):
+        texts.append(text)
+        size_bytes += len(text) + LINE_OVERHEAD_BYTES
+        while size_bytes > max_bytes:
+            size_bytes -= len(texts.popleft()) + LINE_OVERHEAD_BYTES
+    return list(_decode_finite(texts, pod.slot))
 
 
 def make_notice(text: str) -> LogLine:
@@ -144,14 +161,25 @@ class _Cursor:
 class JobLog:
     """Reads the log of an existing job. `job` is the latest summary, or None once the job has been deleted."""
 
-    def __init__(self, cluster: Cluster, job: Json, selection: LogFilter, open_archive: ArchiveOpener | None) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        job: Json,
+        selection: LogFilter,
+        open_archive: ArchiveOpener | None,
+        max_container_bytes: float = math.inf,
+    ) -> None:
+        """The lines of a container that do not fit into `max_container_bytes` of memory are read from the store."""
         self._cluster = cluster
         self._body = job
         self._selection = selection
         self._open_archive = open_archive
+        self._max_container_bytes = max_container_bytes
         self._cursors: dict[int, _Cursor] = {}
         self._last = summarize_job(job, cluster.list_pods(job))
         self.job: JobSummary | None = self._last
+        self.problem: str | None = None
+        """The text of the last notice that a source cannot be read."""
 
     # --- Reading what exists ---
 
@@ -163,8 +191,8 @@ class JobLog:
     def _catch_up(self, pods: Sequence[PodSummary], deleted: set[int], tail: int | None = None) -> Iterator[LogLine]:
         """Yield the undelivered lines of some live pods, and of the deleted pods with the given incarnations."""
         live = {pod.incarnation: self._read_pod(pod, tail) for pod in pods}
-        partial = {pod.incarnation for pod in pods if not self._is_whole(pod, live[pod.incarnation])}
-        lacking = deleted | partial
+        incomplete = {pod.incarnation for pod in pods if not self._is_whole(pod, live[pod.incarnation])}
+        lacking = deleted | incomplete
         if self._covers_tail(pods, live.values(), tail):
             lacking.clear()
         for incarnation in deleted:
@@ -193,7 +221,8 @@ class JobLog:
             except ClientError as error:
                 problem = f"the store cannot be read: {error}"
         if lacking and self._last.attempt:
-            yield make_notice(f"Old lines and those of deleted pods may be missing, because {problem}")
+            self.problem = f"Old lines and those of deleted pods may be missing, because {problem}"
+            yield make_notice(self.problem)
         yield from join({}, [])
 
     def _read_pod(self, pod: PodSummary, tail: int | None) -> list[LogLine]:
@@ -211,8 +240,7 @@ class JobLog:
             if previous and not pod.restarts:
                 continue
             with _ignore_missing_log():
-                texts = self._cluster.log_lines(pod.name, previous=previous, tail=server_tail, timestamps=True)
-                lines += _decode_finite(list(texts), pod.slot)
+                lines += read_container(self._cluster, pod, server_tail, self._max_container_bytes, previous=previous)
         return lines
 
     def _is_whole(self, pod: PodSummary, lines: Sequence[LogLine]) -> bool:
@@ -437,7 +465,18 @@ def _read_stored(
         if sum(selection.includes(line) and not line.is_unfinished for line in lines) >= tail:
             return iter(lines)
         count *= 4
-    return archive.read_pod_log(segments, selection.includes_segment)
+    read = partial(archive.read_pod_log, segments, selection.includes_segment)
+    return _read_in_turn(read) if selection.slots is not None else read()
+
+
+def _read_in_turn(read: Callable[[], Iterator[LogLine]]) -> Iterator[LogLine]:
+    """Yield the lines of a pod, but hold no segment in memory until the second line is needed.
+
+    A merge begins with the first line of every pod, and a slot can have had hundreds of pods, one after the other.
+    """
+    if first := next(read(), None):
+        yield first
+        yield from dropwhile(lambda line: line == first, read())
 
 
 def _join_sources(stored: Iterable[LogLine], live: Sequence[LogLine]) -> Iterator[LogLine]:
@@ -463,7 +502,7 @@ def _join_sources(stored: Iterable[LogLine], live: Sequence[LogLine]) -> Iterato
 
 def _merge_pods(logs: Sequence[Iterable[LogLine]], selection: LogFilter, tail: int | None) -> Iterator[LogLine]:
     """Yield the selected lines of several pods in the order of their times, or only the last `tail` of them."""
-    selected = [_drop_replaced(filter(selection.includes, lines)) for lines in logs]
+    selected = [drop_replaced(filter(selection.includes, lines)) for lines in logs]
     merged = heapq.merge(*selected, key=lambda line: line.time)
     if tail is None:
         yield from merged
@@ -471,7 +510,7 @@ def _merge_pods(logs: Sequence[Iterable[LogLine]], selection: LogFilter, tail: i
         yield from deque(merged, tail)
 
 
-def _drop_replaced(lines: Iterable[LogLine]) -> Iterator[LogLine]:
+def drop_replaced(lines: Iterable[LogLine]) -> Iterator[LogLine]:
     """Leave out each state of an unfinished line of one pod that a later line of the same rank and attempt replaces."""
     unfinished: dict[int | None, LogLine] = {}
     attempt = None

@@ -2,9 +2,11 @@
 
 import { h } from "./dom.js";
 import { MISSING, ago, dateTime, duration, explain, integer, ranges, t } from "./format.js";
+import { renderLogBox } from "./logs.js";
 import { OUTCOME_TONES, card, empty, formatRemedy, formatResume, jobLink, pill, recordsNotice, stackedBar, stat, suggestion, sum } from "./widgets.js";
 
 const LIBRARY_FRAME = /^(torch|deepspeed|transformers|accelerate|distributed|nn|runtime|autograd|lib|python3[.\d]*|site-packages|<frozen)\b/;
+const TRACEBACK = "Traceback (most recent call last):";
 
 function renderFrame(frame) {
   const [, location = "", name = frame] = frame.match(/^(.*:\d+) (.*)$/) ?? [];
@@ -27,6 +29,16 @@ function renderStack(group, incident) {
   );
 }
 
+/** The box opens at the last traceback, or else at its end. */
+function renderLastLines({ rank, lines }, job, incident) {
+  const start = lines.findLastIndex((line) => line.includes(TRACEBACK));
+  const rows = lines.map((line, index) => h(index === start ? "div.start" : "div", line || " "));
+  return card(t("lastLines", { rank }), h("a", { href: jobLink(job, "logs", rank) }, t("currentLog")),
+    renderLogBox(`output-${incident.attempt}-${rank}`, rows, true),
+    lines.some((line) => line.endsWith("…")) && h("p.footnote", t("lastLines.cut")),
+  );
+}
+
 function renderEvidence({ job, incident, evidence }) {
   if (!evidence?.stacks.length && !evidence?.output.length) {
     const help = incident.outcome === "stalled" ? "evidence.collecting" : "evidence.emptyHelp";
@@ -37,10 +49,7 @@ function renderEvidence({ job, incident, evidence }) {
     evidence.omitted_ranks > 0 && h("p.footnote", t("stacks.omitted", { count: evidence.omitted_ranks })),
     evidence.pods < job.nodes && h("p.footnote", t("stacks.missing", { count: evidence.pods, total: job.nodes })),
   );
-  const output = evidence.output.map(({ rank, lines }) =>
-    card(t("lastLines", { rank }), h("a", { href: jobLink(job, "logs", rank) }, t("currentLog")), h("pre.log", { tabindex: 0 }, lines.join("\n"))),
-  );
-  return [stacks, output];
+  return [stacks, evidence.output.map((output) => renderLastLines(output, job, incident))];
 }
 
 function renderStats({ incident }) {

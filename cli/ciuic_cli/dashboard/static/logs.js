@@ -1,58 +1,131 @@
-// The log of a rank: the newest lines from its pod, or a page of the complete log, which also comes from the store.
+// The log of a rank: the newest lines from its pod, or a page of the complete log or of a search in it.
+// A page is read once, because that can need the store. Polling adds the pod's new lines to the end of the log.
 
 import { h } from "./dom.js";
 import { dateTime, integer, t } from "./format.js";
-import { request, requestOnce } from "./requests.js";
+import { request } from "./requests.js";
 import { getOption, state, update } from "./state.js";
-import { card, empty, filterInput, pageLink } from "./widgets.js";
+import { card, empty, pageLink } from "./widgets.js";
 
+const MAX_SHOWN_LINES = 4000;
+const GAP = { notice: true };
+const openedBoxes = new WeakSet();
 let showsAgentLines = true;
+/** What has been read for one route. */
+let view = {};
 
-const logLink = (rank, page) => pageLink("logs", rank) + (page ? `?page=${page}` : "");
+const getRank = () => state.route.argument ?? 0;
+const getSearch = () => getOption("search", "");
 
 /** Return the requested page of the complete log, or null for the newest lines of a pod. */
-const getLogPage = () => getOption("page", state.route.section === "runs" ? "1" : null);
+const getPage = () => getOption("page", state.route.section === "runs" || getSearch() ? "1" : null);
 
-export function loadLog({ section, namespace, name, argument: rank = 0 }) {
-  const [path, page] = [[section, namespace, name, "logs", rank], getLogPage()];
-  return (page ? requestOnce(...path, page) : request(...path)).catch((error) => ({ error }));
+function logLink({ rank = getRank(), page = getPage(), search = getSearch() }) {
+  const query = String(new URLSearchParams({ ...(page && { page }), ...(search && { search }) }));
+  return pageLink("logs", rank) + (query && `?${query}`);
 }
+
+/** Go to another part of the log, or read the current one again. */
+function openLog(changes) {
+  if (logLink(changes) !== logLink({})) location.hash = logLink(changes);
+  else if (!view.isLoading || !getPage()) {
+    view = {};
+    loadLog();
+    update();
+  }
+}
+
+function appendLines(log, newest) {
+  const next = newest.lines.find((line) => !line.agent);
+  const isReplaced = (line) => line.unfinished && next && (next.attempt ?? line.attempt) === (line.attempt ?? next.attempt);
+  const kept = log.lines.filter((line) => !isReplaced(line));
+  const lines = [...kept, ...(newest.has_gap && kept.at(-1) !== GAP ? [GAP] : []), ...newest.lines];
+  return { ...log, ...newest, lines: lines.length > MAX_SHOWN_LINES ? [GAP, ...lines.slice(-MAX_SHOWN_LINES)] : lines };
+}
+
+/** Start the next read for the current route. Polling does not wait for it, because a search can take minutes. */
+export function loadLog() {
+  if (state.route.view !== "logs") return;
+  if (view.route !== state.route) {
+    view = { route: state.route };
+    document.querySelector(".log-search")?.reset();
+  }
+  const current = view;
+  const { route, log, error, isLoading } = current;
+  const [page, search] = [getPage(), getSearch()];
+  const isFollowed = !page || (log && route.section === "jobs" && !search && !log.has_more && log.stopped_at == null);
+  if (isLoading || (!isFollowed && (log || error))) return;
+  const path = [route.section, route.namespace, route.name, "logs", getRank()];
+  const response = isFollowed
+    ? request(...path, { after: JSON.stringify(log?.end ?? null) }).then((newest) => appendLines(log ?? { lines: [] }, newest))
+    : request(...path, page, { search });
+  current.isLoading = true;
+  response
+    .then((log) => ({ log, error: null, readAt: Date.now() / 1000 }), (error) => ({ error }))
+    .then((result) => {
+      Object.assign(current, result, { isLoading: false });
+      update();
+    });
+}
+
+/** A box opens at its row of class `start`, or else at its end or its beginning. */
+export const renderLogBox = (id, rows, opensAtEnd) => h("pre.log", { id, tabindex: 0, "aria-label": t("tab.logs"), "data-end": opensAtEnd }, rows);
 
 /** Call this before the page is rendered and its result afterwards. A log that was at its end then stays there. */
 export function rememberLogScroll() {
-  const log = document.getElementById("log");
-  const isAtEnd = !log || log.scrollHeight - log.scrollTop - log.clientHeight < 30;
-  return () => isAtEnd && document.getElementById("log")?.scrollTo(0, Number.MAX_SAFE_INTEGER);
+  const listBoxes = () => [...document.querySelectorAll("pre.log")];
+  const followed = listBoxes().filter((box) => box.id === "log" && box.scrollHeight - box.scrollTop - box.clientHeight < 30);
+  return () => {
+    for (const box of listBoxes()) {
+      if (followed.includes(box)) box.scrollTop = box.scrollHeight;
+      if (!openedBoxes.has(box)) box.scrollTop = box.querySelector(".start")?.offsetTop ?? (box.dataset.end ? box.scrollHeight : 0);
+      openedBoxes.add(box);
+    }
+  };
 }
 
-function showAgentLines({ target }) {
-  showsAgentLines = target.checked;
-  update();
+function markMatches(text, search) {
+  const pattern = new RegExp(`(${search.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")})`, "i");
+  return text.split(pattern).map((part, index) => (index % 2 ? h("mark", part) : part));
 }
 
-function renderLines(log, rank) {
-  if (!log) return empty(t("loading"), getLogPage() && t("store.slow"));
-  if (log.error) return empty(t(`error.${log.error.kind}`), h("p.message", log.error.message));
-  if (!log.page && !log.pod) return empty(t("logs.noPod"), t("logs.noPodHelp"), h("a", { href: logLink(rank, 1) }, t("logs.complete")));
-  const filter = state.filter.toLowerCase();
-  const lines = log.lines.filter((line) => line.notice || ((showsAgentLines || !line.agent) && line.text.toLowerCase().includes(filter)));
-  if (!lines.length) return empty(t(log.lines.length ? "noMatch" : "logs.empty"));
+function renderLines({ log, error }) {
+  const [page, search] = [getPage(), getSearch()];
+  if (!log) return !error && empty(t(search ? "logs.searching" : "loading"), page && t("store.slow"));
+  if (!page && !log.pod && !log.lines.length) return empty(t("logs.noPod"), t("logs.noPodHelp"), h("a", { href: logLink({ page: 1 }) }, t("logs.complete")));
+  const lines = log.lines.filter((line) => line.notice || showsAgentLines || !line.agent);
+  const absence = !lines.some((line) => !line.notice) && t(lines.length < log.lines.length ? "logs.onlyAgent" : search ? "logs.noMatch" : "logs.empty");
+  if (!lines.length) return empty(absence);
   let attempt = null;
   const rows = lines.map((line) => {
-    const isBoundary = line.attempt > 0 && line.attempt !== attempt && !line.agent;
+    if (line === GAP) return h("div.alarm", t("logs.gap"), h("button", { onclick: () => openLog({ page: page ?? "last" }) }, t(page ? "logs.readAgain" : "logs.complete")));
+    const isBoundary = line.attempt > 0 && line.attempt !== attempt && (!line.agent || search !== "");
     if (isBoundary) attempt = line.attempt;
     return [
       isBoundary && h("div.boundary", `${t("attempt", line)} · ${dateTime(line.time)}`),
-      h(line.notice ? "div.alarm" : line.agent ? "div.muted" : "div", line.text || " "),
+      h(line.notice ? "div.alarm" : line.agent ? "div.muted" : "div", search ? markMatches(line.text, search) : line.text || " "),
     ];
   });
-  // A new element starts at its first line. The newest lines of a pod are followed instead.
-  return h("pre.log", { id: log.page ? `log-page-${log.page}` : "log", tabindex: 0, "aria-label": t("tab.logs") }, rows);
+  return [renderLogBox("log", rows, !page || page === "last"), absence && empty(absence)];
 }
 
-function renderPager(log, rank) {
+/** Say what is shown, and what could not be read. */
+function renderNotes({ log, error, readAt }) {
+  const banner = (tone, title, ...details) => h(`div.banner.${tone}`, { role: "alert" }, h("div", h("strong", title), details));
+  const explain = (message) => [h("p.message", message), getPage() && h("p", h("button", { onclick: () => openLog({}) }, t("logs.readAgain")))];
+  const search = getSearch();
+  return h("div.log-notes",
+    error && banner("bad", t(`error.${error.kind}`), explain(error.message)),
+    log?.problem && banner("warn", t("logs.unreadable"), explain(log.problem)),
+    log?.stopped_at != null && banner("warn", t("logs.stopped", { time: dateTime(log.stopped_at) }), h("p", t("logs.stoppedHelp"))),
+    log && search && h("p.muted.message", t("logs.searched", { search, time: dateTime(readAt) })),
+    log?.pod && !getPage() && h("p.muted", t("logs.onlyNewest")),
+  );
+}
+
+function renderPager({ log }) {
   if (!log?.page || (log.page === 1 && !log.has_more)) return null;
-  const link = (page, key) => h("a", { href: logLink(rank, page) }, t(key));
+  const link = (page, key) => h("a", { href: logLink({ page }) }, t(key));
   return h("nav.row.pager", { "aria-label": t("logs.pages") },
     h("span.muted.grow", t("logs.page", { page: integer(log.page) })),
     log.page > 1 && [link(1, "logs.first"), link(log.page - 1, "logs.earlier")],
@@ -60,15 +133,35 @@ function renderPager(log, rank) {
   );
 }
 
-export function renderLogs({ run, log }) {
-  const [rank, page] = [state.route.argument ?? 0, getLogPage()];
-  const selectRank = ({ target }) => target.value && target.reportValidity() && (location.hash = logLink(target.valueAsNumber, page && 1));
-  const source = (target, key) => h("a", { href: logLink(rank, target), "aria-current": Boolean(target) === Boolean(page) && "page" }, t(key));
-  const tools = [
-    state.route.section === "jobs" && h("div.choices", source(null, "logs.newest"), source(1, "logs.complete")),
-    h("label", "Rank", h("input", { id: "rank", type: "number", min: 0, max: run.ranks - 1, value: rank, onchange: selectRank })),
-    h("label", h("input", { type: "checkbox", checked: showsAgentLines, onchange: showAgentLines }), t("logs.agent")),
-    filterInput(),
+function renderTools(run) {
+  const [page, search] = [getPage(), getSearch()];
+  const source = (target, key) => h("a", { href: logLink({ page: target }), "aria-current": Boolean(target) === Boolean(page) && "page" }, t(key));
+  const selectRank = ({ target }) => target.value && target.reportValidity() && openLog({ rank: target.valueAsNumber, page: page && 1 });
+  const toggleAgentLines = ({ target }) => {
+    showsAgentLines = target.checked;
+    update();
+  };
+  const submit = (event) => {
+    event.preventDefault();
+    const text = event.target.elements.filter.value;
+    openLog({ page: text || page ? 1 : null, search: text });
+  };
+  const sources = search
+    ? h("a", { href: logLink({ page: 1, search: "" }) }, t("logs.clear"))
+    : state.route.section === "jobs" && h("div.choices", source(null, "logs.newest"), source(1, "logs.complete"));
+  return [
+    h("span", sources),
+    h("label", "Rank", h("input", { id: "rank", type: "number", min: 0, max: run.ranks - 1, value: getRank(), onchange: selectRank })),
+    h("label", h("input", { type: "checkbox", checked: showsAgentLines, onchange: toggleAgentLines }), t("logs.agent")),
+    h("form.log-search", { role: "search", onsubmit: submit },
+      h("input", { id: "filter", type: "search", maxlength: 500, "aria-label": t("logs.searchAll"), placeholder: `${t("logs.searchAll")} ( / )`, value: search }),
+      h("button", t("logs.search")),
+    ),
   ];
-  return card(log?.pod && !state.isLocal ? `${log.pod} · ${log.node}` : t("tab.logs"), tools, renderLines(log, rank), renderPager(log, rank));
+}
+
+export function renderLogs({ run }) {
+  const shown = view.route === state.route ? view : {};
+  const title = shown.log?.pod && !getPage() && !state.isLocal ? `${shown.log.pod} · ${shown.log.node}` : t("tab.logs");
+  return card(title, renderTools(run), renderNotes(shown), renderLines(shown), renderPager(shown));
 }
