@@ -133,7 +133,8 @@ def read_run_log(stores: Stores, cluster: Cluster, run: str, rank: str, page: st
     location, summary = find_run(stores, cluster, run)
     with stores.open(cluster, location) as store:
         selection = _select_slot(int(rank), summary.ranks_per_node)
-        return _select_page(read_archived_log(RunArchive(store, location.prefix), selection), int(rank), page, search)
+        lines = read_archived_log(RunArchive(store, location.prefix, summary), selection)
+        return _select_page(lines, int(rank), page, search)
 
 
 def _select_slot(rank: int, ranks_per_node: int) -> LogFilter:

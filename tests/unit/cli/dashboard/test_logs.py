@@ -17,6 +17,7 @@ from ciuic_store.run_archive import RunArchive, Segment
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.errors import ClientError
 from tests.support.dashboard_client import Client
+from tests.support.fakes.crowded_cluster import add_reused_name
 from tests.support.fakes.sample_cluster import MARKUP
 from tests.support.fakes.sample_pod import SamplePod
 
@@ -127,7 +128,7 @@ async def test_every_page_says_that_the_store_cannot_be_read(client, pod, monkey
     pod.print(*["[rank 0] live"] * 2001)
     for page, count in ((1, 2000), (2, 1)):
         log = await search(client, "live", page=page)
-        assert list_texts(log) == ["live"] * count and log["problem"].endswith("the Secret is forbidden")
+        assert list_texts(log) == ["live"] * count and "the Secret is forbidden" in log["problem"]
 
 
 async def test_pod_log_beyond_the_memory_limit_is_not_dropped_silently(client, pod, monkeypatch):
@@ -157,3 +158,9 @@ async def test_memory_of_a_search_does_not_grow_with_the_number_of_pods(client, 
         assert tracemalloc.get_traced_memory()[1] < 15 * 1024**2, "the log has 40 MB"
     finally:
         tracemalloc.stop()
+
+
+async def test_each_job_of_a_reused_name_has_its_own_log(client, connections, tmp_path):
+    add_reused_name(DirectoryStore(StoreConfig(bucket="shared", prefix="", directory=str(tmp_path))), time.time())
+    for job, texts in ((1, ["job 1"]), (2, ["job 1", "job 2"]), (3, ["job 3"])):
+        assert list_texts(await client.get(f"/api/runs/research/research~again~~again-{job}/logs/0/1")) == texts
