@@ -4,7 +4,7 @@ import { h, readText } from "./dom.js";
 import { MISSING, age, ago, dateTime, duration, explain, integer, lossText, percent, stepText, t } from "./format.js";
 import { getOption, setOptions, state } from "./state.js";
 import {
-  MAX_COMPARED, command, empty, filterInput, formatDevices, formatLocation, isStalled, jobLink, listWarnings, pill, progressBar,
+  MAX_COMPARED, command, empty, formatDevices, formatLocation, isStalled, jobLink, listWarnings, pill, progressBar,
   statePill, table,
 } from "./widgets.js";
 
@@ -131,6 +131,11 @@ function renderCounts(jobs) {
   });
 }
 
+function renderFilter() {
+  const oninput = ({ target }) => setOptions({ filter: target.value || null });
+  return h("input", { id: "filter", type: "search", "aria-label": t("filter"), placeholder: `${t("filter")} ( / )`, value: getOption("filter", ""), oninput });
+}
+
 export function renderList(data, placeholder) {
   const namespace = state.route.namespace || state.defaultNamespace;
   const selected = listSelected();
@@ -142,7 +147,7 @@ export function renderList(data, placeholder) {
       h("div.tools.grow", data && renderCounts(data.jobs)),
       !state.isLocal && h("label", t("namespace"), h("input", { id: "namespace", value: namespace === "*" ? "" : namespace, placeholder: t("allNamespaces"), onchange: (event) => open(event.target.value) })),
       h("button", { id: "compare", disabled: !selected.length, title: t("compare.help"), onclick: compare }, t("compare"), selected.length > 0 && ` (${selected.length})`),
-      filterInput(getOption("filter", ""), (filter) => setOptions({ filter: filter || null })),
+      renderFilter(),
     ),
     placeholder || h("div.card.flush.runs", renderJobs(data.jobs, namespace)),
     data && renderArchive(data, namespace),

@@ -16,7 +16,7 @@ export const state = {
 };
 
 /** These fields are reset when another page opens. */
-export const PAGE_DEFAULTS = { data: null, error: null, filter: "", range: "all", zoom: null, selectedRank: null, copied: null };
+export const PAGE_DEFAULTS = { data: null, error: null, range: "all", zoom: null, selectedRank: null, copied: null };
 
 export function update(changes = {}) {
   Object.assign(state, changes);

@@ -58,11 +58,6 @@ export function choices(label, options, selected, select) {
   return h("div.choices", { role: "group", "aria-label": label }, buttons);
 }
 
-export function filterInput(value = state.filter, change = (filter) => update({ filter })) {
-  const oninput = ({ target }) => change(target.value);
-  return h("input", { id: "filter", type: "search", "aria-label": t("filter"), placeholder: `${t("filter")} ( / )`, value, oninput });
-}
-
 export function formatDevices({ accelerator, ranks }) {
   const kind = { nvidia: "gpu", cpu: "cpu" }[accelerator] ?? "other";
   return t(`devices.${kind}`, { count: integer(ranks), accelerator });
