@@ -54,7 +54,7 @@ class _Connection:
     def check_backoff(self) -> None:
         remaining = self.retry_at - time.monotonic()
         if remaining > 0:
-            raise StoreUnavailableError(f"{self.error} (the next try is possible in {math.ceil(remaining)} s)")
+            raise StoreUnavailableError(f"try again in {math.ceil(remaining)} s; the last try failed: {self.error}")
 
     @contextmanager
     def record_failure(self) -> Iterator[None]:
