@@ -172,6 +172,11 @@ class Evidence(msgspec.Struct, frozen=True):
     output: tuple[RankLines, ...] = ()
 
 
+class EarlierStall(msgspec.Struct, frozen=True):
+    time: float
+    cause: str
+
+
 class Incident(msgspec.Struct, frozen=True):
     """The failure that ended an attempt or, if there was none, the attempt's latest stall."""
 
@@ -181,6 +186,8 @@ class Incident(msgspec.Struct, frozen=True):
     """The entry of the failure history or, for a stall, of status.warnings."""
     is_failure: bool
     evidence: Evidence | None = None
+    earlier_stalls: tuple[EarlierStall, ...] = ()
+    """The attempt's latest stalls before this incident, oldest first."""
 
     @property
     def reason(self) -> str:

@@ -85,7 +85,8 @@ def test_token_and_dataset_need_no_yaml_in_the_shell_or_in_python(
     task = Task(command=["python", "learn.py"], directory=project, nodes=2, gpus=0, no_requirements=True)
     job = client.run(replace(task, secrets={"HUB_TOKEN": TOKEN}, data=["../corpus"]))
     assert "token ***" in [line.text for line in job.logs(follow=True)]
-    assert job.wait(GUARD_SECONDS).restarts.total == 0
+    status = job.wait(GUARD_SECONDS)
+    assert (status.restarts.total, status.step, status.loss, status.is_approximate) == (0, 3, "0.3333", True)
     assert (job.metrics()[-1].step, job.metrics()[-1].loss) == (3, 0.3333)
     job.delete()
     assert job.metrics()[-1].step == 3, "the curve outlives the job"

@@ -1,6 +1,6 @@
 """Recognizes the training loss in common log lines, so that a plain loop gets its curve without a log rule.
 
-This is a guess. The losses therefore have their own field in the report, which only the curves read.
+This is a guess. The losses therefore have their own field in the report, and are shown as approximate.
 """
 
 import re
@@ -83,7 +83,13 @@ class LossTracker:
                 return
             self._last = value, logged_step = parsed
             step, is_from_log = self._choose_step(logged_step, _EPOCH.findall(line[:LINE_CHARACTERS]), number)
-            loss = LoggedLoss(number=number, step=step, is_step_from_log=is_from_log, loss=encode_number(value))
+            loss = LoggedLoss(
+                number=number,
+                step=step,
+                is_step_from_log=is_from_log,
+                is_step_named=is_from_log and self._logged_step is not None,
+                loss=encode_number(value),
+            )
             self._losses.append((self._clock(), loss))
             if len(self._losses) > MAX_LOGGED_LOSSES:
                 self._losses = [*self._losses[:-RECENT_LOSSES:2], *self._losses[-RECENT_LOSSES:]]

@@ -184,7 +184,7 @@ class MetricsTracker:
         if progress is not None and has_stepped(progress, self.restored_step):
             metrics = self._read_progress(progress, now)
         elif captures:
-            metrics = Metrics(step=_find_logged_step(captures), is_step_from_log=True)
+            metrics = _read_logged_step(captures)
         else:
             return None
         named = dict(values)
@@ -231,11 +231,11 @@ class MetricsTracker:
         )
 
 
-def _find_logged_step(captures: Mapping[str, Capture]) -> int:
-    """Return the number in the group `step`, or else the number of matching lines."""
+def _read_logged_step(captures: Mapping[str, Capture]) -> Metrics:
+    """Return metrics whose step is the number in the group `step`, or else the number of matching lines."""
     if (step := captures.get("step")) is not None and 0 <= step.value < MAX_STEPS:
-        return int(step.value)
-    return max(capture.count for capture in captures.values())
+        return Metrics(step=int(step.value), is_step_from_log=True, is_step_named=True)
+    return Metrics(step=max(capture.count for capture in captures.values()), is_step_from_log=True)
 
 
 def _encode_loss(loss: float | None) -> Loss | None:

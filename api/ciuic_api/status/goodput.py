@@ -32,13 +32,13 @@ class Stages(Schema):
 
 
 class ProgressMark(Schema):
-    """A sample of the job's elapsed and productive time, taken when a training step completed."""
+    """A sample of the job's elapsed and productive time, taken when a training step completed or a stall ended."""
 
     step: int
     elapsed_milliseconds: int
     """Time since the ranks first started, excluding suspensions."""
     productive_milliseconds: int
-    """The part of the elapsed time that was spent on steps that were not lost, without the pauses of saves."""
+    """The part of the elapsed time that was spent on steps that were not lost, without stalls and saves."""
 
 
 class Goodput(Schema):
@@ -54,6 +54,8 @@ class Goodput(Schema):
     """The attempt that completed the latest step. The time between its steps counts as productive."""
     save_milliseconds: int = 0
     """The pauses of this attempt's saves that have been subtracted from that time."""
+    stalled_milliseconds: int = 0
+    """The total duration of the stalls that have ended without a restart."""
     step_offset: int = 0
     """The number added to the job's step in `marks`, if a script counts from zero again and had no checkpoint
     restored."""

@@ -177,7 +177,8 @@ class Failure(Problem):
     false_positive: Annotated[bool, OMIT_IF_EMPTY] = False
     """Whether the restart was unnecessary because the ranks made progress again before they were killed."""
     recovered_seconds: int | None = None
-    """Time from the failure to the next completed step. Absent if another failure or a suspension came first."""
+    """Time from the failure to the next completed step, or to the start of a script whose steps are not counted. Absent
+    if another failure or a suspension came first."""
 
     @property
     def recovered(self) -> bool:
@@ -335,6 +336,11 @@ class AdapterStatus(Schema):
     """The versions or the error."""
 
 
+class Figure(enum.StrEnum):
+    STEP = "Step"
+    LOSS = "Loss"
+
+
 class TrainingProgress(Schema):
     """Training progress and efficiency."""
 
@@ -361,6 +367,9 @@ class TrainingProgress(Schema):
     """Estimated time until training finishes."""
     approximate_step: bool | None = None
     """If true, `step` is inferred: it is the restored checkpoint's step plus the optimizer steps counted since."""
+    from_log: Annotated[tuple[Figure, ...], Truncated(len(Figure)), OMIT_IF_EMPTY] = ()
+    """Lists Step and Loss if they are read from the script's log, because nothing else reports them. They are then
+    approximate and no heartbeat, and the unsaved steps, the lost steps and the ETTR ignore them."""
     stage: int | None = None
     """The position of the running stage in a script that trains several times. Absent in the first stage."""
     stage_step: int | None = None
@@ -373,7 +382,8 @@ class TrainingProgress(Schema):
     """Number of rollbacks to an older checkpoint because training diverged."""
     ettr: str | None = None
     """Effective training time ratio, such as `0.973`: the time spent on steps that were not lost, divided by the time
-    since the ranks first started. Suspensions are excluded."""
+    since the ranks first started. Suspensions are excluded. Absent if a script's steps are not counted, or if the job
+    completed too quickly to measure it."""
     ettr_last_hour: str | None = None
     """The effective training time ratio over the last hour."""
 
@@ -663,6 +673,11 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     def retry_time(self) -> str | None:
         """When a job that has released its pods asks for new ones, in RFC 3339 format. None for any other job."""
         return self.release.retry_time if self.release else None
+
+    @property
+    def observed_step(self) -> int | None:
+        """The step, unless only the log names it."""
+        return None if Figure.STEP in self.from_log else self.step
 
     @property
     def last_failure(self) -> Failure | None:

@@ -359,18 +359,22 @@ class Metrics(Message, frozen=True, kw_only=True):
     values: Annotated[tuple[NamedValue, ...], limit(MAX_VALUES)] = ()
     is_step_from_log: bool = False
     """Whether only a log rule provides `step`. It then places the metrics in charts, but is no evidence of progress."""
+    is_step_named: bool = False
+    """Whether the log names that step. Otherwise it is the number of matching lines."""
 
 
 MAX_LOGGED_LOSSES = 32
 
 
 class LoggedLoss(Message, frozen=True, kw_only=True):
-    """A number in the log that looks like the training loss. It is only drawn, and no decision may depend on it."""
+    """A number in the log that looks like the training loss. It is only shown, and no decision may depend on it."""
 
     number: Int64
     """The position among the attempt's losses, from 1."""
     step: Int64
     is_step_from_log: bool = True
+    is_step_named: bool = False
+    """Whether the log names that step. Otherwise it is the hook's count, or `number`."""
     loss: Loss
     seconds_ago: Seconds = 0.0
 

@@ -48,6 +48,7 @@ def extract_triggers(report: Report) -> tuple[object, ...]:
         [peer.incarnation for peer in report.peers if peer.unreachable_seconds >= HEARTBEAT_TIMEOUT_SECONDS],
         # The first completed step of an attempt ends a recovery.
         report.metrics is None,
+        not report.logged_losses,
         report.upload.committed,
         report.upload.failing_seconds > 0,
         report.uploads_done,

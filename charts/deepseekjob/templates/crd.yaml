@@ -2896,8 +2896,8 @@ spec:
                       description: The node that has the problem, if known.
                     recoveredSeconds:
                       type: integer
-                      description: Time from the failure to the next completed step. Absent if another failure or a suspension
-                        came first.
+                      description: Time from the failure to the next completed step, or to the start of a script whose steps
+                        are not counted. Absent if another failure or a suspension came first.
               progress:
                 type: object
                 description: Training progress and efficiency.
@@ -2931,10 +2931,23 @@ spec:
                     type: boolean
                     description: 'If true, `step` is inferred: it is the restored checkpoint''s step plus the optimizer steps
                       counted since.'
+                  fromLog:
+                    type: array
+                    description: Lists Step and Loss if they are read from the script's log, because nothing else reports
+                      them. They are then approximate and no heartbeat, and the unsaved steps, the lost steps and the ETTR
+                      ignore them.
+                    maxItems: 2
+                    x-kubernetes-list-type: atomic
+                    items:
+                      type: string
+                      enum:
+                      - Step
+                      - Loss
                   ettr:
                     type: string
                     description: 'Effective training time ratio, such as `0.973`: the time spent on steps that were not lost,
-                      divided by the time since the ranks first started. Suspensions are excluded.'
+                      divided by the time since the ranks first started. Suspensions are excluded. Absent if a script''s steps
+                      are not counted, or if the job completed too quickly to measure it.'
               checkpoints:
                 type: object
                 description: The checkpoints that the job has written or restored.

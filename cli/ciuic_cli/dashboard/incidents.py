@@ -57,6 +57,7 @@ def describe_incident(incident: Incident, job: JobSummary) -> Json:
         "restored_step": _find_resumed_step(failure, job),
         "resume": failure.get("resume"),
         "tier": failure.get("tier"),
+        "earlier_stalls": incident.earlier_stalls,
         "false_positive": failure.get("falsePositive", False),
     }
 
@@ -68,4 +69,6 @@ def _find_resumed_step(failure: Json, job: JobSummary) -> int | None:
     step: int | None = resume.get("step")
     if "step" not in resume and is_certain:
         step = (failure.get("restored") or {}).get("step")
+    if step is None and "lostSteps" in failure:  # The script's first step has shown where it continued.
+        step = max(0, failure.get("step", 0) - failure["lostSteps"])
     return step

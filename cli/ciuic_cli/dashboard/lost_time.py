@@ -18,12 +18,12 @@ STAGES_BY_CAUSE = {
 
 
 def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetime) -> dict[str, float] | None:
-    """Return seconds by cause, which add up to the elapsed time of the ETTR. Return None before the first step.
+    """Return seconds by cause, which add up to the elapsed time of the ETTR. Return None if it was not measured.
 
     The time of repeated steps is estimated from the mean step time.
     """
     goodput = job.goodput
-    if goodput is None or len(goodput.marks) < 2:
+    if goodput is None or len(goodput.marks) < 2 or job.ettr is None:
         return None
     first = goodput.marks[0]
     first_step = goodput.marks[1]
@@ -40,6 +40,7 @@ def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetim
     causes = {"startup": (first_step.elapsed_milliseconds - first_step.productive_milliseconds) / 1000}
     for cause, names in STAGES_BY_CAUSE.items():
         causes[cause] = sum(seconds.get(name, 0.0) for seconds in stages for name in names)
+    causes["stalls"] = goodput.stalled_milliseconds / 1000
     step_seconds = productive / max(1, last.step - first.step)
     causes["repeated"] = job.lost_steps * step_seconds
     # The causes overlap if the job failed before its first step. None may exceed the time that is left.

@@ -43,6 +43,7 @@ def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incid
     compute_seconds = [row.compute_seconds for row in rows if row.compute_seconds]
     median = statistics.median_low(compute_seconds) if len(compute_seconds) > 1 else None
     is_stalled = job.reason == Reason.NO_PROGRESS
+    has_logged = bool(job.from_log) and not job.observed_step and job.state == State.RUNNING
     conditions = Counter(map(_get_condition, rows))
     suspect = None
     if incidents and find_outcome(incidents[-1], job) in UNRESOLVED:
@@ -60,7 +61,7 @@ def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incid
         if is_stalled:
             is_rare = conditions[_get_condition(row)] <= OUTLIER_SHARE * len(rows)
             return Health.OUTLIER if is_rare else Health.WAITING
-        if row.phase in LOADING_PHASES and not row.step:
+        if row.phase in LOADING_PHASES and not row.step and not has_logged:
             return Health.STARTING
         if slowdown is not None and slowdown >= STRAGGLER_RATIO:
             return Health.SLOW

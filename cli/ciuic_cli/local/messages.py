@@ -197,7 +197,7 @@ def describe_saved_work(job: Job, use: CheckpointUse, body: Json, *, has_failed_
     if newest is not None and has_save(job, use):
         if newest.step is None or newest.is_mirrored:
             saved = "A checkpoint is saved, but its step is unknown."
-        elif (status.step or 0) > newest.step:
+        elif (status.observed_step or 0) > newest.step:
             saved = f"Step {newest.step} is saved, and the steps after it are not saved."
         else:
             saved = f"Step {newest.step} is saved."

@@ -21,7 +21,7 @@ from ciuic_api.status.resume import RestartPreview, ResumeOutcome, ResumeStatus
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveStatus
 from ciuic_api.wire.messages import Tier
 from ciuic_cli.common.console import adapt_commands, is_local
-from deepseekjob.cluster.job_summary import JobSummary, describe_excluded_nodes
+from deepseekjob.cluster.job_summary import JobSummary, describe_excluded_nodes, format_loss, format_step
 
 from .history import add_cause, format_ettr, format_restarts, has_nothing_to_resume
 from .tables import create_table
@@ -108,7 +108,7 @@ def render_job_list(jobs: Sequence[JobSummary], now: datetime, all_namespaces: b
         state = _render_state(job.state)
         restarts = str(job.restarts.total)
         ready = [] if is_local.get() else [f"{job.ready_pods}/{job.nodes}"]
-        table.add_row(*names, state, job.reason, *ready, restarts, _format_step(job), job.loss or "", age)
+        table.add_row(*names, state, job.reason, *ready, restarts, _format_step(job), format_loss(job), age)
         for problem in filter(None, (job.problem, *job.other_warnings)):
             causes.add_row(Text("/".join(names), _get_style(problem)), Text(_shorten(problem.cause)))
     if causes.row_count:
@@ -140,7 +140,7 @@ def render_progress_line(job: JobSummary) -> Table:
     elif job.step:
         cells.append(f"step {_format_step(job)}")
     if job.loss:
-        cells.append(f"loss {job.loss}")
+        cells.append(f"loss {format_loss(job)}")
     line = Table.grid(padding=(0, 2))
     line.add_row(*cells)
     return line
@@ -152,7 +152,7 @@ def format_job_line(job: JobSummary) -> str:
     if job.step or job.total_steps:
         parts.append(f"step {_format_step(job)}")
     if job.loss:
-        parts.append(f"loss {job.loss}")
+        parts.append(f"loss {format_loss(job)}")
     if job.tokens_per_second:
         parts.append(f"{job.tokens_per_second:,} tokens/s")
     if job.attempt:
@@ -261,7 +261,7 @@ def _list_progress(job: JobSummary, now: datetime) -> _Rows:
         yield "idle", Text(f"no rank has made progress for {format_duration(job.idle_seconds)}", "yellow")
     numbers = []
     if job.loss:
-        numbers.append(f"loss {job.loss}")
+        numbers.append(f"loss {format_loss(job)}")
     if job.eval_loss:
         numbers.append(f"eval loss {job.eval_loss}")
     if job.tokens_per_second:
@@ -424,9 +424,7 @@ def _render_progress(job: JobSummary, total: int, width: int = BAR_WIDTH) -> Tab
 def _format_step(job: JobSummary) -> str:
     if not job.capabilities.has_managed_loop and not job.step:
         return ""
-    text = f"{job.step:,}"
-    if job.approximate_step:
-        text = f"~{text}"
+    text = format_step(job)
     if job.total_steps:
         text += f" of {job.total_steps:,}"
     if job.stage:

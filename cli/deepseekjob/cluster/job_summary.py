@@ -23,7 +23,7 @@ from ciuic_api.names import (
     slot_label,
 )
 from ciuic_api.reasons import Alerting, Reason, suggest_command
-from ciuic_api.status.job import TERMINAL, ExclusionReason, JobStatus, State, flatten_fields
+from ciuic_api.status.job import TERMINAL, ExclusionReason, Figure, JobStatus, State, flatten_fields
 from ciuic_api.status.problems import NO_OUTPUTS, RETRY_NOT_REQUESTED, SPEC_NOT_APPLIED, JobWarning, Problem
 from deepseekjob.errors import ClientError
 
@@ -74,6 +74,9 @@ class JobSummary(JobStatus):
     """The number of ranks in each pod."""
     step: int
     """The last training step that was reported, or 0 if there is none."""
+    is_approximate: bool = False
+    """True if `step` or `loss` is an estimate, because it was inferred or read from the log. `from_log` lists the
+    latter."""
     watchdog: bool
     """True if the watchdog is enabled. Without it, the job restarts only after crashes and lost pods."""
     capabilities: Capabilities
@@ -179,6 +182,7 @@ def summarize_job(job: Json, pods: Iterable[Json] = ()) -> JobSummary:
         namespace=metadata["namespace"],
         name=metadata["name"],
         ranks_per_node=spec.get("ranksPerNode", 1),
+        is_approximate=bool(status.approximate_step or status.from_log),
         watchdog=has_watchdog(job),
         capabilities=read_capabilities(spec),
         avoided_nodes=tuple(get_manual_exclusions(job)),
@@ -188,6 +192,19 @@ def summarize_job(job: Json, pods: Iterable[Json] = ()) -> JobSummary:
         data=tuple(source["path"] for source in data.get("sources", [data]) if "path" in source),
         retry_pending=_is_retry_pending(job, status),
     )
+
+
+def format_step(job: JobSummary) -> str:
+    """Return the step, with a leading `~` if it is approximate."""
+    prefix = "~" if job.approximate_step or Figure.STEP in job.from_log else ""
+    return f"{prefix}{job.step:,}"
+
+
+def format_loss(job: JobSummary) -> str:
+    """Return the loss, with a leading `~` if it is approximate, or an empty string if there is none."""
+    if not job.loss:
+        return ""
+    return f"~{job.loss}" if Figure.LOSS in job.from_log else job.loss
 
 
 def may_have_outputs(job: JobSummary) -> bool:

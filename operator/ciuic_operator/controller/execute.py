@@ -86,6 +86,7 @@ PROGRESS_FIELDS = (
     "tokens_per_second",
     "eta_seconds",
     "approximate_step",
+    "from_log",
     "stage",
     "stage_step",
     "skipped_steps",

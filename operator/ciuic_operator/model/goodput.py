@@ -1,8 +1,9 @@
 """Goodput accounting measures how much of a job's time produced training progress that was not lost.
 
-The time between two completed steps of the same attempt is productive, apart from the pauses of saves. Startup and
-recovery, up to the first completed step, are not. Restoring a checkpoint discards the productive time after its step,
-so repeated work counts only once. The effective training time ratio (ETTR) is productive time divided by elapsed time.
+The time between two completed steps of the same attempt is productive, apart from stalls and the pauses of saves.
+Startup and recovery, up to the first completed step, are not. Restoring a checkpoint discards the productive time after
+its step, so repeated work counts only once. The effective training time ratio (ETTR) is productive time divided by
+elapsed time.
 """
 
 from datetime import UTC, datetime
@@ -85,6 +86,22 @@ def record_step(
     mark = ProgressMark(step=step, elapsed_milliseconds=elapsed, productive_milliseconds=productive)
     marks = _downsample_marks((*goodput.marks, mark))
     return goodput.model_copy(update={"attempt": attempt, "save_milliseconds": subtracted, "marks": marks})
+
+
+def record_stall(goodput: Goodput, ended_at: datetime, save_milliseconds: int | None) -> Goodput:
+    """Record that the time since the last step was a stall, which has ended without a restart."""
+    last = goodput.marks[-1]
+    mark = last.model_copy(update={"elapsed_milliseconds": elapsed_milliseconds(goodput, ended_at)})
+    duration = mark.elapsed_milliseconds - last.elapsed_milliseconds
+    # If a save has caused the stall, its pause must not be subtracted again.
+    pause = min(duration, max(0, (save_milliseconds or 0) - goodput.save_milliseconds))
+    return goodput.model_copy(
+        update={
+            "stalled_milliseconds": goodput.stalled_milliseconds + duration,
+            "save_milliseconds": goodput.save_milliseconds + pause,
+            "marks": _downsample_marks((*goodput.marks, mark)),
+        }
+    )
 
 
 def record_restore(goodput: Goodput, step: int) -> Goodput:

@@ -61,6 +61,26 @@ def find_last_save(project: Path) -> int:
     return max(int(path.read_text()) for path in project.glob("out/step-*"))
 
 
+PRINTER = """
+import os, time
+
+while not os.path.exists("begin"):
+    time.sleep(0.05)
+print("step 70 loss 0.5")
+print("step 71 loss 1.03e-6")
+"""
+
+
+def test_printed_step_and_loss_reach_the_status(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(PRINTER)
+    with start_run(tmp_path, "--", "python", "train.py") as run:
+        run.wait_until(lambda job: job.state == State.RUNNING and "Waiting for its first step" in job.message)
+        (tmp_path / "begin").touch()
+        assert run.wait() == 0, run.output
+        job = run.job
+    assert (job.step, job.loss, job.is_approximate, job.ettr) == (71, "1.03e-06", True, None)
+
+
 def test_run_survives_a_kill_and_continues_after_ctrl_c(project: Path) -> None:
     with start_run(project, *TRAIN) as run:
         kill_rank(project, run)

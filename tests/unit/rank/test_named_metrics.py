@@ -104,7 +104,7 @@ def test_log_rule_captures_the_numbers_of_the_lowest_rank(pod: Pod) -> None:
     pod.log.match_line(0, "step 1,200 loss unknown", True)
     pod.log.match_line(0, "step 13 loss 1", False)
     top1 = NamedValue(name="top1", value=0.75, step=1200)
-    assert pod.report() == Metrics(step=1200, loss=0.25, values=(top1,), is_step_from_log=True)
+    assert pod.report() == Metrics(step=1200, loss=0.25, values=(top1,), is_step_from_log=True, is_step_named=True)
 
     progress.step(7)
     assert pod.report() == Metrics(step=7, loss=0.25, values=(top1,)), "a reported step is preferred"

@@ -122,7 +122,9 @@ function buildModel({ job, history, incidents = [] }) {
     .map((chart) => ({ ...chart, series: chart.series.filter((series) => has(chart, series)) }))
     .map((chart) => ({ ...chart, columns: buildColumns(chart, points[chart.source]) }))
     .map((chart, index) => applyOptions(chart, index === 0));
-  return { byTime, seconds, points, marks, charts, range: state.zoom ?? [Math.min(Math.max(first, recent), last - 1), last] };
+  // The curves do not record which kind of nonfinite value a loss had, but the job has the latest one.
+  const nonfiniteText = /^-?inf$/.test(job?.loss) ? job.loss : "nan";
+  return { byTime, seconds, points, marks, charts, nonfiniteText, range: state.zoom ?? [Math.min(Math.max(first, recent), last - 1), last] };
 }
 
 /** Prepare one chart with a line for each run, and return it. `axis` is "step", or "elapsed" for seconds since the first sample. */
@@ -225,8 +227,10 @@ function writeReadout(plot, id) {
   if (!chart || !plot.root.isConnected) return;
   if (chart.isOverlay) return writeOverlayReadout(chart, index);
   const [xs, ...columns] = chart.columns;
-  const value = index == null ? columns[0].findLast((entry) => entry != null) : columns[0][index];
-  const parts = [value == null ? null : (chart.format ?? number)(value)];
+  const nonfinite = new Set(id === "loss" ? model.marks.nonfinite : []);
+  const shown = index ?? xs.findLastIndex((x, position) => columns[0][position] != null || nonfinite.has(x));
+  const value = columns[0][shown];
+  const parts = [value == null ? nonfinite.has(xs[shown]) && model.nonfiniteText : (chart.format ?? number)(value)];
   if (index != null) {
     chart.series.forEach(({ label }, column) => {
       if (label && columns[column][index] != null) parts.push(`${t(label)} ${number(columns[column][index])}`);

@@ -30,7 +30,7 @@ export const number = optional((value) => {
 });
 
 /** Return whether a job's "step" or "loss" was only read from its log. */
-export const isFromLog = (job, figure) => Boolean(job.from_log?.includes(figure));
+export const isFromLog = (job, figure) => Boolean(job.from_log?.some((name) => name.toLowerCase() === figure));
 
 /** Return a job's step, with a leading "~" if it is approximate. */
 export function stepText(job) {

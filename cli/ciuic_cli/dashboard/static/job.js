@@ -2,7 +2,7 @@
 
 import { renderCharts } from "./charts.js";
 import { h } from "./dom.js";
-import { MISSING, age, ago, dateTime, duration, explain, integer, number, percent, t, toSeconds } from "./format.js";
+import { MISSING, age, ago, dateTime, duration, explain, integer, isFromLog, lossText, number, percent, t, toSeconds } from "./format.js";
 import { renderLogs } from "./logs.js";
 import { renderRanks } from "./ranks.js";
 import { state } from "./state.js";
@@ -11,7 +11,8 @@ import {
   formatResume, formatStep, pageLink, recordsNotice, renderRunFacts, stackedBar, stat, statePill, suggestion, sum, table,
 } from "./widgets.js";
 
-const LOST_TIME_CAUSES = ["startup", "detection", "replacement", "restart", "repeated", "other", "ongoing"];
+// The color of each cause. A stall keeps its color when it ends.
+const LOST_TIME_COLORS = { startup: 0, detection: 1, replacement: 2, restart: 3, repeated: 4, other: 5, stalls: 6, ongoing: 6 };
 
 function renderBanner(tone, problem, step, link) {
   const [location, remedy] = [formatLocation(problem), formatRemedy(problem)];
@@ -45,9 +46,10 @@ function renderStats({ job, history }) {
   const stage = job.stage != null && h("div", t("inStage", { stage: job.stage, step: integer(job.stage_step) }));
   const atRisk = job.unsaved_steps != null && h("div", t("stepsAtRisk", { count: integer(job.unsaved_steps) }));
   const stepTime = stepRate > 0 && t("perStep", { time: duration(1 / stepRate) });
+  const source = (figure) => isFromLog(job, figure) && h("div", t("fromLog"));
   return h("dl.stats.card",
-    stat(t("step"), [formatStep(job), total], [total && progressBar(job), eta, stage]),
-    stat(t("loss"), job.loss ?? MISSING, job.eval_loss && `${t("evalLoss")} ${job.eval_loss}`),
+    stat(t("step"), [formatStep(job), total], [total && progressBar(job), eta, stage, job.step > 0 && source("step")]),
+    stat(t("loss"), lossText(job), [source("loss"), job.eval_loss && `${t("evalLoss")} ${job.eval_loss}`]),
     job.tokens_per_second == null && stepRate
       ? stat(t("throughput"), [number(stepRate), h("span.unit", ` ${t("stepsPerSecond")}`)], stepTime)
       : stat(t("throughput"), [number(job.tokens_per_second), job.tokens_per_second != null && h("span.unit", " tokens/s")], stepTime),
@@ -57,22 +59,36 @@ function renderStats({ job, history }) {
   );
 }
 
+/** A stall that a later incident of its attempt has replaced has no page, because its stack traces are not kept. */
+function renderEarlierStall({ time, cause }, incident) {
+  return h("li", h("a",
+    h("div.grow", h("b", "NoProgress"), h("div.clamp", { title: cause }, cause), h("div.small.muted", `${dateTime(time)} · ${t("attempt", incident)}`)),
+    pill("neutral", t("stallEnded")),
+  ));
+}
+
 function renderIncidents({ job, incidents }) {
-  const rows = incidents.toReversed().map((incident) => {
+  const rows = incidents.toReversed().flatMap((incident) => {
     const outcome = incident.outcome === "recovered"
       ? t("recoveredIn", { time: duration(sum(Object.values(incident.stages))) })
       : t(`outcome.${incident.outcome}`);
-    return h("li", h("a", { href: jobLink(job, "failures", incident.attempt) },
+    const row = h("li", h("a", { href: jobLink(job, "failures", incident.attempt) },
       h("div.grow", h("strong", incident.reason), " ", formatLocation(incident), h("div.clamp", { title: incident.cause }, incident.cause), h("div.small.muted", `${dateTime(incident.time)} · ${t("attempt", incident)}`)),
       pill(OUTCOME_TONES[incident.outcome], outcome),
     ));
+    return [row, ...incident.earlier_stalls.toReversed().map((stall) => renderEarlierStall(stall, incident))];
   });
   return card(t("failures"), rows.length > 0 && h("span.muted", String(rows.length)), rows.length ? h("ul.incidents", rows) : empty(t("noFailures")));
 }
 
-function renderLostTime({ time }) {
-  if (!time) return card(t("lostTime"), null, empty(t("lostTime.empty")));
-  const parts = LOST_TIME_CAUSES.map((cause, index) => [index, t(`lost.${cause}`), time[cause]]).filter(([, , seconds]) => seconds >= 0.05);
+function explainMissingTime(job) {
+  if (isFromLog(job, "step")) return [t("lostTime.unmeasured"), t("lostTime.fromLog")];
+  return [t(["Complete", "Failed"].includes(job.state) ? "lostTime.unmeasured" : "lostTime.empty")];
+}
+
+function renderLostTime({ job, time }) {
+  if (!time) return card(t("lostTime"), null, empty(...explainMissingTime(job)));
+  const parts = Object.entries(LOST_TIME_COLORS).map(([cause, color]) => [color, t(`lost.${cause}`), time[cause]]).filter(([, , seconds]) => seconds >= 0.05);
   const lost = sum(parts.map(([, , seconds]) => seconds));
   const total = h("span.muted", t("lostOf", { lost: duration(lost), total: duration(lost + time.productive) }));
   return card(t("lostTime"), total, stackedBar(parts));

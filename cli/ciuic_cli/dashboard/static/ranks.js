@@ -41,8 +41,9 @@ function moveSelection(event, cells, index) {
 }
 
 function renderDetails(job, cell) {
+  const hasOnlyLog = !cell.step && job.from_log?.length > 0; // Such a rank trains, but reports neither step nor phase.
   const facts = [
-    [t("step"), cell.phase && t("rank.phase", { step: integer(cell.step), phase: cell.phase })],
+    [t("step"), cell.phase && !hasOnlyLog && t("rank.phase", { step: integer(cell.step), phase: cell.phase })],
     [t("rank.exitCode"), cell.exit_code != null && String(cell.exit_code)],
     [t("rank.noProgress"), cell.exit_code == null && cell.stalled_seconds >= 5 && duration(cell.stalled_seconds)],
     [t("rank.heartbeat"), cell.health === "silent" && t("ago", { time: duration(cell.pod.heartbeat_age_seconds) })],

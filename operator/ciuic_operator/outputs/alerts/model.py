@@ -49,7 +49,7 @@ class Alert:
     checkpoint_step: int | None = None
     """The step of the checkpoint that the job resumed from or could resume from."""
     seconds: int | None = None
-    """The duration of the recovery, or of the whole job if it has finished."""
+    """The duration of the recovery, or of the whole job if it has finished. A recovery without a step has none."""
 
     @property
     def severity(self) -> Severity:

@@ -31,6 +31,12 @@ RESOLVED_HEADLINES = {
     AlertKind.WAITING: Text("{job}: no longer blocked", "{job}：阻塞已解除"),
     AlertKind.FAILED: Text("{job}: the failed job was retried or deleted", "{job}：失败的任务已重试或删除"),
 }
+RESTARTED_HEADLINE = Text("{job}: the command is running again", "{job}：命令已重新运行")
+RESTARTED_ACTION = Text(
+    "Attempt {attempt} has started (restart {restarts} of this job). No step has been counted.",
+    "第 {attempt} 次尝试已启动（本任务第 {restarts} 次重启），尚未统计到训练步。",
+)
+"""These replace the texts of a recovery if no step shows that the script trains again."""
 WARNING_HEADLINE = Text("{job}: {cause} ({reason})", "{job}：{cause}（{reason}）")
 RESOLVED_WARNING_HEADLINE = Text("{job}: {reason} is resolved", "{job}：{reason} 告警已解除")
 ACTIONS = {
@@ -127,12 +133,18 @@ def render_alert(alert: Alert, language: str) -> RenderedAlert:
     )
 
 
+def _is_only_restarted(alert: Alert) -> bool:
+    return alert.kind is AlertKind.RECOVERED and alert.seconds is None
+
+
 def _render_headline(alert: Alert, language: str) -> str:
     job = f"{alert.namespace}/{alert.job}"
     if isinstance(alert.kind, Reason):
         template = RESOLVED_WARNING_HEADLINE if alert.resolved else WARNING_HEADLINE
         cause = alert.kind.entry.cause.translate(language).rstrip(".。")
         return template.translate(language).format(job=job, cause=cause, reason=alert.kind)
+    if _is_only_restarted(alert):
+        return RESTARTED_HEADLINE.translate(language).format(job=job)
     headlines = RESOLVED_HEADLINES if alert.resolved else HEADLINES
     duration = format_duration(alert.seconds or 0)
     return headlines[alert.kind].translate(language).format(job=job, reason=alert.reason, duration=duration)
@@ -146,7 +158,7 @@ def _render_lines(alert: Alert, language: str) -> Iterator[tuple[Text, str]]:
     if isinstance(alert.kind, Reason):
         action = reason.entry.effect
     else:
-        action = ACTIONS.get(alert.kind)
+        action = RESTARTED_ACTION if _is_only_restarted(alert) else ACTIONS.get(alert.kind)
         if reason is not Reason.UNKNOWN and alert.kind not in (AlertKind.COMPLETE, AlertKind.NO_CHECKPOINT_YET):
             yield MEANING, f"{reason}: {reason.entry.cause.translate(language)}"
     signature = find_signature(alert.signature)

@@ -66,7 +66,7 @@ def _detect_restart_alerts(job: Job, before: JobStatus, now: datetime, alert: Ca
             step=failed_step,
             checkpoint_step=resumed_step,
             resume=failure.resume,
-            seconds=downtime_seconds,
+            seconds=None if _find_known_step(job) is None else downtime_seconds,
             **_get_problem_fields(failure),
         )
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from ciuic_api.reasons import Reason
-from ciuic_api.records import Evidence, Failures, Incident, RankLines
+from ciuic_api.records import EarlierStall, Evidence, Failures, Incident, RankLines
 from ciuic_api.stacks import group_stacks
 from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import MAX_INSPECTED_PROCESSES, Diagnostics
@@ -20,6 +20,7 @@ MAX_INCIDENTS = 200
 DETAILED_INCIDENTS = 8
 """Older incidents lose their evidence, and their cause is shortened."""
 SHORT_CAUSE_CHARACTERS = 200
+MAX_EARLIER_STALLS = 8
 MAX_STACK_GROUPS = 8
 MAX_OUTPUT_RANKS = 3
 
@@ -71,7 +72,10 @@ def build_evidence(bundles: Sequence[Diagnostics], suspect: int | None, ranks_pe
 
 def update_incident(old: Incident | None, new: Incident) -> Incident:
     """Return the newer description of an attempt's incident. Evidence is kept after the pods that sent it are gone."""
-    if old is None or old.evidence is None:
+    if old is None:
+        return new
+    new = replace(new, earlier_stalls=_list_earlier_stalls(old, new))
+    if old.evidence is None:
         return new
     if not old.is_failure and new.is_failure and new.reason not in (*INFERRED_REASONS, Reason.GPU_FAULT):
         return new  # The evidence belongs to a stall that is unrelated to the failure.
@@ -79,6 +83,14 @@ def update_incident(old: Incident | None, new: Incident) -> Incident:
     if new.evidence is None or (is_same_subject and _measure_evidence(old.evidence) > _measure_evidence(new.evidence)):
         return replace(new, evidence=old.evidence)
     return new
+
+
+def _list_earlier_stalls(old: Incident, new: Incident) -> tuple[EarlierStall, ...]:
+    """Return the stalls before an incident. A hang is dated to the last progress, so its own stall is not one."""
+    causes = {stall.time: stall.cause for stall in (*old.earlier_stalls, *new.earlier_stalls)}
+    if not old.is_failure and old.time < new.time:
+        causes[old.time] = _shorten_cause(old)
+    return tuple(EarlierStall(time, causes[time]) for time in sorted(causes))[-MAX_EARLIER_STALLS:]
 
 
 def _measure_evidence(evidence: Evidence) -> tuple[bool, int, int]:
@@ -97,5 +109,9 @@ def extend_failures(stored: Failures, new: Iterable[Incident]) -> Failures:
 
 def _shorten_incident(incident: Incident) -> Incident:
     problem = {key: value for key, value in incident.problem.items() if key not in ("remedy", "diagnosticsURI")}
-    problem["cause"] = str(problem.get("cause", ""))[:SHORT_CAUSE_CHARACTERS]
+    problem["cause"] = _shorten_cause(incident)
     return replace(incident, evidence=None, problem=problem)
+
+
+def _shorten_cause(incident: Incident) -> str:
+    return str(incident.problem.get("cause", ""))[:SHORT_CAUSE_CHARACTERS]

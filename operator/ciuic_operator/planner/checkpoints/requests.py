@@ -203,11 +203,12 @@ def _to_limitation(finding: Finding | None) -> SaveLimitation | None:
 
 def _count_unsaved_steps(world: World) -> int | None:
     status = world.job.status
-    if world.job.spec.checkpoint is None or status.state is not State.RUNNING or status.step is None:
+    step = status.observed_step
+    if world.job.spec.checkpoint is None or status.state is not State.RUNNING or step is None:
         return None
     if status.last_checkpoint is None:
-        return status.step if status.restored is None else None
-    return max(0, status.step - status.last_checkpoint.step)
+        return step if status.restored is None else None
+    return max(0, step - status.last_checkpoint.step)
 
 
 # A user's request

@@ -100,11 +100,21 @@ def _describe_training_ranks(world: World) -> str:
         return "All ranks exited successfully. Waiting for the command to finish"
     if exited:
         return f"Rank {exited[0]} has exited with code 0. Waiting for {ranks - len(exited)} of {ranks} ranks to finish"
-    if world.awaits_script_step:
+    if world.awaits_script_step or not (unreachable or _shows_training(world)):
         return "The command is running. Waiting for its first step"
     if not unreachable:
         return "Rank 0 is training" if ranks == 1 else f"All {ranks} ranks are training"
     return f"{ranks - unreachable * world.ranks_per_pod} of {ranks} ranks are known to be training"
+
+
+def _shows_training(world: World) -> bool:
+    """Return whether the attempt has shown a step, a save or a logged metric. Only the message depends on this."""
+    status = world.job.status
+    if world.job.capabilities.has_managed_loop or world.has_attempt_stepped:
+        return True
+    if any(each is not None and each.attempt == status.attempt for each in (status.goodput, status.last_checkpoint)):
+        return True
+    return any(report.metrics is not None or report.logged_losses for report in world.attempt_reports)
 
 
 def _describe_restore_wait(world: World) -> str | None:

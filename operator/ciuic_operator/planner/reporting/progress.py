@@ -17,6 +17,7 @@ from ciuic_api.status.job import (
     MAX_STATUS_METRICS,
     TERMINAL,
     AdapterStatus,
+    Figure,
     JobStatus,
     NamedMetric,
     ObservedCheckpoint,
@@ -82,6 +83,7 @@ def aggregate_reports(world: World) -> JobStatus:
     if not status.ranks_started and status.state is not State.FAILED:
         status = accept_restart_request(world.job, status)
     status = _update_steps(world, status)
+    status = _update_logged_figures(world, status)
     status = _update_checkpoints(world, status)
     status = record_training(world, status)
     status = update_saves(world.with_status(status))
@@ -130,6 +132,30 @@ def _update_steps(world: World, status: JobStatus) -> JobStatus:
     if total is not None and steps_per_second:
         status = update_status(status, eta_seconds=_to_bounded_int((total - step) / steps_per_second))
     return status
+
+
+def _update_logged_figures(world: World, status: JobStatus) -> JobStatus:
+    """Show the step and the loss of the log where nothing else reports them, and record which of them that is."""
+    first = world.get_leader_report(status.attempt)
+    if first is None or not status.ranks_started:
+        return status
+    metrics = (find_ray_leader(world.attempt_reports) or first).metrics
+    lines = first.logged_losses
+    from_log = set(status.from_log)
+    named = [each.step for each in (*lines, metrics) if each is not None and each.is_step_named]
+    if metrics is not None and not metrics.is_step_from_log:
+        from_log.discard(Figure.STEP)
+    elif named and not world.has_attempt_stepped:
+        from_log.add(Figure.STEP)
+        status = update_status(status, step=named[-1], approximate_step=None)
+    if metrics is not None and metrics.loss is not None:
+        from_log.discard(Figure.LOSS)
+        if metrics.is_step_from_log:
+            from_log.add(Figure.LOSS)
+    elif lines:
+        from_log.add(Figure.LOSS)
+        status = update_status(status, loss=_format_loss(float(lines[-1].loss)))
+    return update_status(status, from_log=tuple(figure for figure in Figure if figure in from_log))
 
 
 def _update_straggler(world: World, status: JobStatus) -> JobStatus:
@@ -265,7 +291,8 @@ def clear_stale_metrics(plan: Plan) -> Plan:
 
 
 def _format_loss(loss: float) -> str:
-    return f"{loss:.4f}" if abs(loss) < 1e6 else f"{loss:.4g}"
+    """Use four decimals, or four significant digits for a loss that is very small or very large."""
+    return f"{loss:.4f}" if loss == 0 or 0.01 <= abs(loss) < 1e6 else f"{loss:.4g}"
 
 
 def _to_bounded_int(number: float) -> int | None:

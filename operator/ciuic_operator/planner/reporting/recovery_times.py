@@ -17,7 +17,7 @@ from ciuic_operator.model.status import (
     update_last_failure,
     update_status,
 )
-from ciuic_operator.model.world import World, find_completed_step, get_counting_origin
+from ciuic_operator.model.world import World, find_completed_step, get_counting_origin, to_job_step
 from ciuic_operator.planner.checkpoints.selection import select_tier
 from ciuic_operator.watchdog.faults import INFERRED_REASONS
 from ciuic_operator.watchdog.hang_detection import LAUNCHED_STATES
@@ -176,9 +176,12 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
     is_start_known = capabilities.has_managed_loop or record.attempt == before.attempt
     if not is_start_known and world.has_attempt_stepped:
         record, after = _record_script_resume(world, record, after)
+        completed = max(completed, record.marks[-1].step - record.step_offset + 1)  # Some ranks may not show it yet.
         is_start_known = True
     if is_start_known:
         save_milliseconds = _get_save_milliseconds(world, before.attempt)
+        if _has_stall_ended(before, after) and record.attempt == before.attempt:
+            record = goodput.record_stall(record, until, save_milliseconds)
         record = goodput.record_step(record, before.attempt, completed + record.step_offset, until, save_milliseconds)
     if after.ranks_started and not before.ranks_started:
         record = goodput.record_resumption(record, world.now)
@@ -186,9 +189,10 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
             record = goodput.record_restore(record, get_restored_step(after))
     if after.state is State.SUSPENDED:
         record = goodput.record_suspension(record, world.now)
-    # A script may never report a step, and a restored run may already be complete.
-    if (not capabilities.has_managed_loop or after.state is State.COMPLETE) and len(record.marks) == 1:
-        return update_status(after, goodput=record)
+    # A script may never report a step, and a job may complete before the time between two steps was measured.
+    is_too_short = after.state is State.COMPLETE and not record.marks[-1].productive_milliseconds
+    if is_too_short or (not capabilities.has_managed_loop and len(record.marks) == 1):
+        return update_status(after, goodput=record, ettr=None, ettr_last_hour=None)
     at = record.marks[-1].elapsed_milliseconds
     if not _is_training(record, after):
         at = goodput.elapsed_milliseconds(record, world.now)
@@ -198,6 +202,12 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         ettr=goodput.compute_ettr(record, at),
         ettr_last_hour=goodput.compute_ettr_last_hour(record, at),
     )
+
+
+def _has_stall_ended(before: JobStatus, after: JobStatus) -> bool:
+    """Return whether this status update ends a stall without ending the attempt in a failure."""
+    has_ended = before.diagnostics_request_time is not None and after.diagnostics_request_time is None
+    return has_ended and after.attempt == before.attempt and after.state is not State.FAILED
 
 
 def _get_save_milliseconds(world: World, attempt: int) -> int | None:
@@ -218,8 +228,9 @@ def _record_script_resume(world: World, record: Goodput, after: JobStatus) -> tu
         # The script may have resumed at an unknown step, so only the downtime counts as lost.
         return record.model_copy(update={"step_offset": record.marks[-1].step}), after
     first_steps = [rank.first_step for rank in world.ranks if rank.first_step is not None]
-    # Several steps may have passed before the first report.
-    step = (world.completed_step or 1) - 1
+    # Several steps may have passed before the first report. A rank that has none yet says nothing about the start.
+    step = min(to_job_step(world.job.status, rank) for rank in world.ranks if rank.step) - 1
+    step = max(step, (world.completed_step or 1) - 1)
     if after.restored is not None or world.counts_steps:
         step = min(step, get_counting_origin(after))
     step = max(first_steps, default=step)

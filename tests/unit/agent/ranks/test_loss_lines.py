@@ -78,6 +78,13 @@ def test_steps_rise_through_epochs(positions: list[tuple[int, int]], counted: in
     assert [each.step for each in tracker.list_losses()] == expected
 
 
+@pytest.mark.parametrize(("line", "is_named"), [("step 1 loss 0.5", True), ("loss 0.5", False)])
+def test_number_of_a_line_is_not_a_named_step(line, is_named):
+    tracker = LossTracker(lambda: 0.0, lambda: None)
+    tracker.match_line(0, line)
+    assert [(each.step, each.is_step_named) for each in tracker.list_losses()] == [(1, is_named)]
+
+
 def test_fast_loop_is_thinned_and_each_loss_is_sampled_once() -> None:
     tracker = LossTracker(lambda: 0.0, lambda: None)
     sampler = history.Sampler()

@@ -7,7 +7,7 @@ import pytest
 from ciuic.protocol.units import format_duration
 from ciuic_api.records import PodRow, RankRow, RankTable
 from ciuic_cli.common.console import create_console
-from ciuic_cli.views.status import MAX_PODS, format_job_line, render_job, render_job_list
+from ciuic_cli.views.status import MAX_PODS, format_job_line, render_job, render_job_list, render_progress_line
 from deepseekjob.cluster.idle_time import find_unusual_idle_seconds
 from deepseekjob.cluster.job_summary import summarize_job
 from tests.unit.cli.recordings import NAMES, NOW, load_recording, load_summary
@@ -285,6 +285,20 @@ def test_script_has_one_step_number(fields: dict[str, int], text: str) -> None:
     }
     job = {"metadata": {"namespace": "x", "name": "mlp"}, "spec": {"command": ["python"]}, "status": status}
     assert text in format_job_line(summarize_job(job, []))
+
+
+@pytest.mark.parametrize(
+    ("from_log", "step", "loss"), [(["Step", "Loss"], "~71", "~0.25"), (["Loss"], "71", "~0.25"), ([], "71", "0.25")]
+)
+def test_logged_figures_are_approximate_in_every_view(from_log, step, loss):
+    status = {"attempt": 1, "progress": {"step": 71, "loss": "0.25", "fromLog": from_log}}
+    job = summarize_job({"metadata": {"namespace": "x", "name": "mlp"}, "spec": {"command": ["sh"]}, "status": status})
+    assert (job.step, job.loss, job.is_approximate) == (71, "0.25", bool(from_log))
+    for view in (format_job_line(job), render_job(job, NOW), render_job_list([job], NOW), render_progress_line(job)):
+        console = create_console(width=200, color_system=None)
+        with console.capture() as capture:
+            console.print(view)
+        assert {step, loss} <= set(capture.get().split())
 
 
 def test_job_list_has_one_row_per_job() -> None:

@@ -340,6 +340,40 @@ def test_hang_is_dated_to_the_last_progress() -> None:
     assert scenario.status.last_failure is not None and scenario.status.last_failure.recovered_seconds == 2014
 
 
+@pytest.mark.parametrize("is_save", [False, True])
+@pytest.mark.parametrize("next_step", [9, 10])
+def test_stall_that_ends_by_itself_stays_lost(next_step, is_save):
+    scenario = make_trained_job()
+    ranks = [RankState(rank=slot, phase=Phase.STEP, step=9, stalled_seconds=1900.0) for slot in (0, 1)]
+    scenario.at(2000, *(training_report(rank.rank, ranks=(rank,)) for rank in ranks))
+    assert (scenario.status.reason, scenario.status.ettr) == ("NoProgress", "0.040")
+    for seconds, step in ((2000, next_step), (2500, 60)):
+        metrics = Metrics(step=step, save_milliseconds=1900 * SECOND if is_save else 0)
+        scenario.at(seconds, training_report(0, step=step, metrics=metrics), training_report(1, step=step))
+    assert (scenario.status.reason, scenario.status.ettr) == ("Training", "0.232")  # 580 of 2,500 s
+    assert scenario.status.goodput.stalled_milliseconds == 1900 * SECOND
+
+
+def test_job_that_completes_between_two_records_has_no_ettr():
+    scenario = Job(spec={"command": ("python", "train.py")})
+    scenario.at(0, quiesced_report(0, 1), quiesced_report(1, 1))
+    scenario.trains(2, 20)
+    scenario.at(3, *(exited_report(slot, 0, step=20, uploads_done=True) for slot in (0, 1)))
+    assert (scenario.status.state, scenario.status.ettr, scenario.status.ettr_last_hour) == (State.COMPLETE, None, None)
+
+
+def test_lost_steps_are_exact_if_one_rank_reports_its_first_step_earlier():
+    scenario = Job(spec={"command": ("python", "train.py")})
+    scenario.at(0, quiesced_report(0, 1), quiesced_report(1, 1))
+    scenario.trains(1, 1)
+    scenario.trains(60, 60)
+    scenario.fails(61, 60)
+    scenario.at(62, quiesced_report(0, 2), quiesced_report(1, 2))
+    scenario.at(63, training_report(0, 2, 51), training_report(1, 2, 0))
+    scenario.trains(68, 56, attempt=2)
+    assert (scenario.entry().lost_steps, scenario.status.lost_steps) == (10, 10)
+
+
 def test_custom_script_without_steps_has_no_ettr() -> None:
     scenario = status(State.STARTING)
     observed = world(

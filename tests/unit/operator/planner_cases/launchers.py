@@ -37,7 +37,7 @@ def finished_world(mode: LaunchMode, launch: Launch | None, command: list[str] =
 
 
 def single_pod_world(launch: Launch, **fields: Any) -> World:
-    ranks = tuple(RankState(rank=rank) for rank in range(launch.world_size))
+    ranks = tuple(RankState(rank=rank, step=1) for rank in range(launch.world_size))
     script = job(status(launch_mode=PER_NODE), command=SCRIPT, nodes=1, ranksPerNode=2, **fields)
     return world(script, PODS[:1], {0: training_report(0, ranks=ranks, launch=launch)})
 

@@ -30,6 +30,7 @@ from ciuic_operator.model.plan import EmitEvent
 from ciuic_operator.model.status import is_blocked
 from ciuic_operator.model.world import Pod, World
 from ciuic_operator.outputs.alerts.model import Alert
+from ciuic_operator.outputs.alerts.render import render_alert
 from ciuic_operator.outputs.alerts.triggers import detect_alerts, resolve_open_alerts
 from tests.support.builders import (
     KINDS,
@@ -125,6 +126,16 @@ def test_recovery_alert_has_duration_and_lost_steps() -> None:
     assert get_kinds([alert]) == [("Recovered", False)] and alert.severity is Severity.INFO
     assert (alert.seconds, alert.step, alert.checkpoint_step, alert.lost_steps) == (8, 17, 10, 7)
     assert (alert.reason, alert.slot) == ("RankKilled", 1)
+
+
+def test_script_without_steps_is_not_said_to_train_again():
+    reports = {slot: training_report(slot, 2, step=0) for slot in (0, 1)}
+    before = make_recovering_status(highest_step=0, restored=None)
+    (alert,) = get_alerts(make_world(before, reports=reports, **KINDS["script without a store"]))
+    rendered = render_alert(alert, "en")
+    assert get_kinds([alert]) == [("Recovered", False)] and "Duration" not in dict(rendered.lines)
+    assert rendered.headline == "team/tiny: the command is running again"
+    assert dict(rendered.lines)["Operator action"].startswith("Attempt 2 has started")
 
 
 def test_restart_alert_resolves_on_recovery_or_job_failure() -> None:

@@ -166,6 +166,25 @@ async def test_failed_job_gets_late_output_but_not_the_stacks_of_an_earlier_stal
     assert harness.read(RecordKind.RANKS, RankTable).pods[1].ranks[0].exit_code == 3
 
 
+@pytest.mark.parametrize(
+    ("reason", "failed_at", "stalls"),
+    [("RankKilled", "11:58:00", ["11:50:00", "11:55:00"]), ("Hang", "11:54:00", ["11:50:00"])],
+)
+async def test_stalls_outlive_a_later_incident_of_their_attempt(reason, failed_at, stalls):
+    harness = Harness()
+    for time in ("11:50:00", "11:55:00"):
+        stall = b.warning("NoProgress", time).model_copy(update={"since": f"2026-11-30T{time}Z"})
+        harness.observe(running(b.status(warnings=(stall,))))
+        await harness.run(3)
+    entry = failure(reason).model_copy(update={"failed_at": f"2026-11-30T{failed_at}.000Z"})
+    for _ in range(2):
+        harness.restart()
+        harness.observe(running(b.restarting(failure_history=(entry,))))
+        await harness.run(3)
+    (incident,) = harness.read(RecordKind.FAILURES, Failures).incidents
+    assert incident.reason == reason and [stall.cause for stall in incident.earlier_stalls] == stalls
+
+
 async def test_writes_stay_within_the_budget_and_reach_every_job() -> None:
     harness = Harness()
     world = running()

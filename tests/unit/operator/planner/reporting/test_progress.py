@@ -8,11 +8,11 @@ from msgspec.structs import replace as changed
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import SlowRank, State
-from ciuic_api.wire.messages import LogObservation, Metrics, NamedValue, RankState
+from ciuic_api.wire.messages import LoggedLoss, LogObservation, Metrics, NamedValue, RankState
 from ciuic_operator import planner
 from ciuic_operator.controller.execute import is_transition
 from ciuic_operator.model.status import find_warning
-from tests.support.builders import PODS, job, status, training_report, world
+from tests.support.builders import KINDS, PODS, job, status, training_report, world
 from tests.unit.operator.planner_cases.fixtures import log_rule_world
 
 
@@ -35,6 +35,57 @@ def test_named_metrics_keep_their_last_value_and_a_logged_step_is_not_progress()
         current = planner.plan(world(job(current), PODS, reports)).status
     assert [(each.name, each.value) for each in current.metrics] == [("accuracy", "0.5"), ("reward", "0.333333")]
     assert current.loss == "2.0000" and current.step != 9000
+
+
+LINE = LoggedLoss(number=3, step=71, is_step_named=True, loss=0.25)
+
+
+def plan_script(before, step=0, **fields):
+    reports = {0: training_report(0, step=step, **fields), 1: training_report(1, step=step)}
+    return planner.plan(world(job(before, **KINDS["script with a directory"]), PODS, reports)).status
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"logged_losses": (LINE,)}, (71, ("Step", "Loss"))),
+        ({"logged_losses": (changed(LINE, is_step_named=False),)}, (None, ("Loss",))),
+        ({"metrics": Metrics(step=71, loss=0.25, is_step_from_log=True, is_step_named=True)}, (71, ("Step", "Loss"))),
+        ({"metrics": Metrics(step=3, loss=0.25, is_step_from_log=True)}, (None, ("Loss",))),
+    ],
+)
+def test_logged_figures_are_shown_but_not_counted(fields, expected):
+    after = plan_script(plan_script(status(), **fields), **fields)
+    assert (after.step, after.from_log) == expected and after.loss == "0.2500"
+    assert (after.unsaved_steps, after.ettr, after.highest_step, after.has_trained) == (None, None, 0, False)
+    assert after.message == "All 2 ranks are training (attempt 1)."
+
+
+def test_reported_figures_replace_logged_ones():
+    logged = plan_script(status(), logged_losses=(LINE,))
+    counted = plan_script(logged, step=9, metrics=Metrics(step=9), logged_losses=(LINE,))
+    assert (counted.step, counted.unsaved_steps, counted.loss, counted.from_log) == (9, 9, "0.2500", ("Loss",))
+    reported = plan_script(counted, step=10, metrics=Metrics(step=10, loss=2.0))
+    assert (reported.step, reported.loss, reported.from_log) == (10, "2.0000", ())
+
+
+def test_only_the_message_waits_for_the_first_step_of_the_first_attempt():
+    waiting = plan_script(status(State.STARTING))
+    assert waiting.message == "The command is running. Waiting for its first step (attempt 1)."
+    training = plan_script(waiting, step=1)
+    assert training.message == "All 2 ranks are training (attempt 1)."
+    for each in (waiting, training):
+        conditions = {condition.type: condition.status for condition in each.conditions}
+        assert (each.state, each.reason, conditions["Running"]) == (State.RUNNING, "Training", "True")
+    assert plan_script(training).message == training.message, "a second stage counts from zero again"
+
+
+@pytest.mark.parametrize(
+    ("loss", "text"),
+    [(1.03e-6, "1.03e-06"), (-0.0012345678, "-0.001235"), (0.05, "0.0500"), (0.0, "0.0000"), (math.nan, "nan")],
+)
+def test_small_loss_keeps_its_digits(loss, text):
+    assert plan_script(status(), step=1, metrics=Metrics(step=1, loss=loss)).loss == text
 
 
 def test_another_step_is_only_a_progress_update() -> None:
