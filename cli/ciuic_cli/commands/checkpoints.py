@@ -97,9 +97,9 @@ def list_checkpoints(
     cluster = cluster_options.connect()
     location = run_options.locate(cluster, name)
     with open_repository(cluster, location) as repository:
-        entries = checkpoints.list_checkpoints(repository)
+        entries, size_bytes = checkpoints.list_checkpoints(repository)
         results = repository.files.find_results()
-        sizes = repository.files.measure_directories()
+        sizes = {"steps": size_bytes} | repository.files.measure_directories()
     if output is not OutputFormat.TABLE:
         listing = {"run": location.uri, "checkpoints": entries, "results": results, "storedBytes": sizes}
         print_data(listing, output)

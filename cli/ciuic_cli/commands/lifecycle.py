@@ -284,7 +284,7 @@ def _choose_checkpoint(cluster: Cluster, body: Json, job: JobSummary, step: int)
             raise ClientError(f"{job.name} has no checkpoint of step {step}; its newest is {newest.step}")
         return RestartOptions(step=step)
     with open_repository(cluster, location) as repository:
-        entries = list_checkpoints(repository)
+        entries, _ = list_checkpoints(repository)
     usable = [entry for entry in entries if entry.state is CheckpointState.AVAILABLE]
     usable += [entry for entry in entries if entry.state is CheckpointState.ABANDONED]
     for entry in usable:

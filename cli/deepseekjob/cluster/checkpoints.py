@@ -17,14 +17,15 @@ from ciuic_api.status.job import JobStatus
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store import selection
 from ciuic_store.backends.base import ObjectNotFoundError
-from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.pins import Pin
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.retention import MIN_ABANDONED_AGE, Cause, select_deletions
+from ciuic_store.repository.catalog import get_traits
+from ciuic_store.repository.reader import StoredObjects
+from ciuic_store.retention import MIN_ABANDONED_AGE, Cause, Traits, find_best, select_deletions
 from ciuic_store.selection import (
     CheckpointSelector,
     ExportError,
-    find_best_checkpoint,
     find_last_attempt,
     list_current_checkpoints,
 )
@@ -75,40 +76,57 @@ def open_repository(cluster: Cluster, location: RunLocation) -> Iterator[Checkpo
         yield CheckpointRepository(store, location.prefix, compatibility_key="")
 
 
-def list_checkpoints(run: CheckpointRepository) -> list[CheckpointEntry]:
-    """Return the committed checkpoints, newest first. Shards are checked for their size but not read."""
+def list_checkpoints(run: CheckpointRepository) -> tuple[list[CheckpointEntry], int]:
+    """Return the committed checkpoints, newest first, and the size in bytes of all stored shards and chunks.
+
+    Shards are checked for their size but not read.
+    """
     times = run.catalog.list_commit_times()
+    objects = run.reader.list_objects()
     current = list_current_checkpoints(run)
-    best = find_best_checkpoint(run)
+    abandoned = times.keys() - current
     pins = _read_active_pins(run).values()
     run_start = run.archive.read_run_start()
-    entries = []
-    for checkpoint in sorted(times, key=lambda checkpoint: (checkpoint.attempt >= run_start, checkpoint), reverse=True):
-        entry = CheckpointEntry(
+    newest_first = sorted(times, key=lambda checkpoint: (checkpoint.attempt >= run_start, checkpoint), reverse=True)
+    entries = {}
+    traits = {}
+    for checkpoint, manifest in run.catalog.read_manifests(newest_first):
+        entry = entries[checkpoint] = CheckpointEntry(
             checkpoint=str(checkpoint),
             step=checkpoint.step,
             committed=f"{times[checkpoint]:%Y-%m-%dT%H:%M:%SZ}",
             state=CheckpointState.AVAILABLE,
-            best=checkpoint == best,
             pins=tuple(pin.describe() for pin in pins if pin.checkpoint == checkpoint),
         )
         if checkpoint.attempt < run_start:
             entry.state = CheckpointState.EARLIER_RUN
-        elif checkpoint not in current:
+        elif checkpoint in abandoned:
             entry.state = CheckpointState.ABANDONED
-        try:
-            manifest = run.catalog.get_manifest(checkpoint)
+        if isinstance(manifest, Manifest):
+            traits[checkpoint] = get_traits(manifest)
             entry.shards = manifest.world_size
             entry.size_bytes = manifest.size_bytes
             entry.automatic = manifest.is_automatic
-            run.reader.check_present(manifest)
-        except (DamagedCheckpointError, ObjectNotFoundError) as error:
-            if checkpoint not in run.catalog.list_checkpoints():
-                continue  # The job has deleted it in the meantime.
+        entry.damage = _find_damage(run, manifest, objects)
+        if entry.damage is not None:
             entry.state = CheckpointState.DAMAGED
-            entry.damage = str(error)
-        entries.append(entry)
-    return entries
+    best = find_best(current, lambda checkpoint: traits.get(checkpoint, Traits(is_damaged=True)))
+    if best is not None:
+        entries[best].best = True
+    remaining = set(run.catalog.list_checkpoints())  # One that the job has deleted in the meantime is not damaged.
+    listed = [entry for checkpoint, entry in entries.items() if entry.damage is None or checkpoint in remaining]
+    return listed, objects.size_bytes
+
+
+def _find_damage(run: CheckpointRepository, manifest: Manifest | Exception, objects: StoredObjects) -> str | None:
+    """Describe what is wrong with a result of `read_manifests`, or return None if its objects are present."""
+    if isinstance(manifest, Exception):
+        return str(manifest)
+    try:
+        run.reader.check_present(manifest, objects)
+    except (DamagedCheckpointError, ObjectNotFoundError) as error:
+        return str(error)
+    return None
 
 
 def remove_pins(run: CheckpointRepository, requested: CheckpointSelector, *, remove_all: bool) -> list[Pin]:
@@ -174,11 +192,10 @@ def prune_checkpoints(
     inventory = run.retention.take_inventory(find_last_attempt(run), (), abandoned_before)
     committed = dict(inventory.committed)
     protected = set(inventory.protected)
-    for checkpoint, traits in inventory.committed.items():
-        try:
-            run.reader.check_present(run.catalog.get_manifest(checkpoint))
-        except (DamagedCheckpointError, ObjectNotFoundError):  # It must not take the place of an intact one.
-            committed[checkpoint] = traits._replace(is_damaged=True)
+    objects = run.reader.list_objects()
+    for checkpoint, manifest in run.catalog.read_manifests(list(committed)):
+        if _find_damage(run, manifest, objects) is not None:  # It must not take the place of an intact one.
+            committed[checkpoint] = committed[checkpoint]._replace(is_damaged=True)
     if status is not None:
         # The job may have fallen back to an older checkpoint, which the store shows only after its next commit.
         for in_use in (status.restored, status.last_committed):

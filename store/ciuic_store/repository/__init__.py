@@ -46,7 +46,7 @@ class CheckpointRepository:
         self.archive = RunArchive(store, prefix)
         self.code = CodeStore(store, layout, self.access)
         self.chunks = ChunkStore(store, layout)
-        self.files = RunFiles(store, layout, self.chunks)
+        self.files = RunFiles(store, layout)
 
         listing = OwnedListing(store, layout, self.claims)
         self.attempts = AttemptLog(store, layout, listing)

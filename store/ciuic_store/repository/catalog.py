@@ -4,7 +4,8 @@ The name of a checkpoint in the store contains the UID of its writer, which only
 last listing are therefore cached.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 
 from ciuic.protocol.records import CheckpointId
@@ -84,17 +85,44 @@ class CheckpointCatalog:
         Raises DamagedCheckpointError, ObjectNotFoundError, or StoreRejectedError if its version is unsupported.
         """
         data, _ = self._store.get(self._layout.get_manifest_key(self.locate(checkpoint)))
-        try:
-            return read_manifest(data, checkpoint)
-        except UnsupportedVersion as error:
-            raise StoreRejectedError(str(error)) from error
+        return _parse_manifest(data, checkpoint)
+
+    def read_manifests(
+        self, checkpoints: Sequence[CheckpointId]
+    ) -> Iterator[tuple[CheckpointId, Manifest | DamagedCheckpointError | ObjectNotFoundError]]:
+        """Read many manifests concurrently. Yield each checkpoint with its manifest, or with the error in its place.
+
+        Raises StoreRejectedError if a version is unsupported.
+        """
+        contents = self._download_manifests(checkpoints)
+        for checkpoint in checkpoints:
+            data = next(contents, None)
+            try:
+                yield checkpoint, self.get_manifest(checkpoint) if data is None else _parse_manifest(data, checkpoint)
+            except (DamagedCheckpointError, ObjectNotFoundError) as error:
+                yield checkpoint, error
+
+    def _download_manifests(self, checkpoints: Sequence[CheckpointId]) -> Iterator[bytes]:
+        """Yield the contents in order, but end early if the job has deleted one since the listing."""
+        with suppress(ObjectNotFoundError):
+            yield from self._store.get_all([self._layout.get_manifest_key(self.locate(each)) for each in checkpoints])
 
     def read_traits(self, checkpoint: CheckpointId) -> Traits:
         """Read the facts that retention needs from a manifest. Raises ObjectNotFoundError."""
         try:
-            manifest = self.get_manifest(checkpoint)
+            return get_traits(self.get_manifest(checkpoint))
         except DamagedCheckpointError:
             return Traits(is_damaged=True)
-        size_bytes = sum(shard.size_bytes for shard in manifest.shards)
-        first = manifest.shards[0]
-        return Traits(size_bytes, manifest.chunks, manifest.is_automatic, first.best, kept=first.kept or ())
+
+
+def get_traits(manifest: Manifest) -> Traits:
+    size_bytes = sum(shard.size_bytes for shard in manifest.shards)
+    first = manifest.shards[0]
+    return Traits(size_bytes, manifest.chunks, manifest.is_automatic, first.best, kept=first.kept or ())
+
+
+def _parse_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
+    try:
+        return read_manifest(data, checkpoint)
+    except UnsupportedVersion as error:
+        raise StoreRejectedError(str(error)) from error

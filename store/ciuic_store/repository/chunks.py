@@ -74,9 +74,13 @@ class ChunkStore:
         """Return the first chunk that is absent or shorter than its size in bytes, or None if there is none."""
         return next(self.find_missing_chunks(sizes), None)
 
-    def find_missing_chunks(self, sizes: Mapping[str, int]) -> Iterator[str]:
-        """Yield the chunks that are absent or too short. The store is asked for each one that its listing lacks."""
-        listed = self.find_chunks(sizes)
+    def find_missing_chunks(self, sizes: Mapping[str, int], listed: Mapping[str, int] | None = None) -> Iterator[str]:
+        """Yield the chunks that are absent or too short. The store is asked for each one that its listing lacks.
+
+        `listed` is an earlier result of `list_chunks`, which saves a new listing.
+        """
+        if listed is None:
+            listed = self.find_chunks(sizes)
         for chunk, size_bytes in sizes.items():
             if listed.get(chunk, -1) >= size_bytes:
                 continue

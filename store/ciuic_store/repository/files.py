@@ -10,7 +10,6 @@ import msgspec
 from ciuic_api.wire.fingerprint import Fingerprint
 from ciuic_store.backends.base import ObjectNotFoundError, Store
 from ciuic_store.backends.transfers import as_range_reader
-from ciuic_store.repository.chunks import ChunkStore
 from ciuic_store.repository.layout import RESULTS_DIRECTORY, RESULTS_LISTING, RunLayout
 from ciuic_store.volume_watch import watch_volume
 
@@ -18,10 +17,9 @@ from ciuic_store.volume_watch import watch_volume
 class RunFiles:
     """Handles plain objects, which are addressed by their name in the run."""
 
-    def __init__(self, store: Store, layout: RunLayout, chunks: ChunkStore) -> None:
+    def __init__(self, store: Store, layout: RunLayout) -> None:
         self._store = store
         self._layout = layout
-        self._chunks = chunks
 
     def put_file(self, name: str, content: Path | bytes, is_needed: Callable[[], bool] = lambda: True) -> str:
         """Upload a file that is not part of a checkpoint, such as a log or diagnostics, and return its URI.
@@ -58,10 +56,8 @@ class RunFiles:
         return self._store.get_uri(self._layout.get_key(RESULTS_DIRECTORY, ""))
 
     def measure_directories(self) -> dict[str, int]:
-        """Return the size in bytes of the run's large directories. This lists every object in them."""
-        names = ("steps", RESULTS_DIRECTORY, "diagnostics", "logs", "archive")
-        sizes = {
+        """Return the size in bytes of the run's large directories without checkpoints. This lists every object."""
+        names = (RESULTS_DIRECTORY, "diagnostics", "logs", "archive")
+        return {
             name: sum(entry.size_bytes for entry in self._store.list(self._layout.get_key(name, ""))) for name in names
         }
-        sizes["steps"] += sum(self._chunks.list_chunks().values())
-        return sizes

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 
@@ -16,6 +17,19 @@ from ciuic_store.repository.layout import RunLayout
 from ciuic_store.shards import ShardReader, ShardStream
 
 
+class StoredObjects(NamedTuple):
+    """The sizes in bytes of the objects of all checkpoints of a run."""
+
+    steps: dict[str, int]
+    """By key."""
+    chunks: dict[str, int]
+    """By name."""
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(self.steps.values()) + sum(self.chunks.values())
+
+
 class CheckpointReader:
     """Reads committed checkpoints, whichever job has written them."""
 
@@ -28,13 +42,20 @@ class CheckpointReader:
         self._catalog = catalog
         self._compatibility_key = compatibility_key
 
-    def check_present(self, manifest: Manifest) -> None:
+    def list_objects(self) -> StoredObjects:
+        """List the shards and chunks once, for a caller that checks many checkpoints."""
+        return StoredObjects(self._list_sizes(self._layout.get_key("steps", "")), self._chunks.list_chunks())
+
+    def _list_sizes(self, prefix: str) -> dict[str, int]:
+        return {entry.key: entry.size_bytes for entry in self._store.list(prefix)}
+
+    def check_present(self, manifest: Manifest, objects: StoredObjects | None = None) -> None:
         """Check that the store has each shard and chunk of a manifest with the expected size.
 
-        It verifies no content. Raises DamagedCheckpointError.
+        It verifies no content. `objects` must have been listed after the commit. Raises DamagedCheckpointError.
         """
         prefix = self._layout.get_key("steps", self._catalog.locate(manifest.checkpoint), "")
-        listed = {entry.key: entry.size_bytes for entry in self._store.list(prefix)}
+        listed = objects.steps if objects else self._list_sizes(prefix)
         for shard in manifest.shards:
             key = prefix + shard.object_name
             if key not in listed:
@@ -45,7 +66,7 @@ class CheckpointReader:
                 raise DamagedCheckpointError(
                     f"rank-{shard.rank:05d} has {listed[key]} bytes instead of {shard.size_bytes}"
                 )
-        if missing := self._chunks.find_missing_chunk(manifest.chunks):
+        if missing := next(self._chunks.find_missing_chunks(manifest.chunks, objects and objects.chunks), None):
             raise DamagedCheckpointError(f"its chunk {missing} is missing or too short")
 
     def read_shard(

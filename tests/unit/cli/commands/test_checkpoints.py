@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -25,6 +26,7 @@ from deepseekjob.cluster.store_pod_spec import build_pod
 from tests.support import ROOT
 from tests.support.processes.agents import attempt_link
 from tests.support.processes.runs import FIRST, apply_retention, owner, save
+from tests.support.projects import write_files
 from tests.unit.cli.fake_api import JOBS, PODS, TINY, FakeApi, run
 
 TRAINER = {
@@ -112,6 +114,54 @@ def test_list_shows_abandoned_damaged_and_best_checkpoints(
     (best,) = (line for line in text.splitlines() if "lowest evaluation loss" in line)
     assert best.split()[0] == "20.a1" and "Damaged; rank-00001 is missing" in text and "\nStored: 8." in text
     assert not list_created_pods(api)
+
+
+def test_list_needs_one_more_request_for_each_checkpoint(
+    checkpoints: Checkpoints, repository: CheckpointRepository, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = Mock()
+    for method in ("get", "list", "has_object"):
+        setattr(store, method, Mock(wraps=getattr(repository.store, method)))
+        monkeypatch.setattr(repository.store, method, getattr(store, method))
+
+    def count_requests() -> int:
+        store.reset_mock()
+        assert checkpoints("list", *DELETED).exit_code == 0
+        return len(store.mock_calls)
+
+    before = count_requests()
+    for step in range(40, 50):
+        save(repository, step, FIRST)
+    assert count_requests() == before + 10
+
+
+def test_list_tells_a_lost_chunk_and_a_broken_manifest_from_a_deletion_meanwhile(
+    checkpoints: Checkpoints, repository: CheckpointRepository, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save(repository, 40, FIRST)
+    save(repository, 50, FIRST)
+    (path / "manifests/30.a1.mine.json").write_text("")
+    for step, content in ((10, "123"), (20, "12")):
+        file = path / f"manifests/{step}.a1.mine.json"
+        manifest = json.loads(file.read_text())
+        manifest["shards"][0]["chunks"] = {f"0/{step}.a1.mine.x": 3}
+        write_files(path, {f"chunks/0/{step}.a1.mine.x": content, f"manifests/{file.name}": json.dumps(manifest)})
+    get_all = repository.store.get_all
+
+    def delete_and_get_all(keys):
+        if any("manifests" in key for key in keys):
+            (path / "manifests/40.a1.mine.json").unlink()
+        return get_all(keys)
+
+    monkeypatch.setattr(repository.store, "get_all", delete_and_get_all)
+    rows = json.loads(checkpoints("list", *DELETED, "-o", "json").stdout)["checkpoints"]
+    assert [(row["step"], row["state"]) for row in rows] == [
+        (50, "Available"),
+        (30, "Damaged"),
+        (20, "Damaged"),
+        (10, "Available"),
+    ]
+    assert "manifest cannot be read" in rows[1]["damage"] and "missing or too short" in rows[2]["damage"]
 
 
 def test_misspelled_job_is_an_error(checkpoints: Checkpoints) -> None:
