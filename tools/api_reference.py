@@ -17,8 +17,9 @@ from ciuic_api.names import (
 from ciuic_api.reasons import WARNINGS, Alerting, Reason, suggest_command
 from ciuic_api.schema import QUANTITY
 from ciuic_api.signatures import SIGNATURES
+from ciuic_api.spec.class_spec import ClassSpec
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.job_class import CLASS_KIND, ClassSpec
+from ciuic_api.spec.job_class import CLASS_KIND
 from ciuic_api.spec.mutability import REPLACES_PODS, RUN_FIELDS
 from ciuic_api.status.job import CONDITION_STATES
 from tools.crd import INT_OR_STRING, custom_resource_definition, model_schema

@@ -19,8 +19,9 @@ from ciuic_api import GROUP, KIND, PLURAL, VERSION
 from ciuic_api.names import MAX_JOB_NAME
 from ciuic_api.records import MAX_DATA_CHARACTERS, RECORD_KIND, RECORD_PLURAL
 from ciuic_api.schema import Schema, cel, keyed_by
+from ciuic_api.spec.class_spec import FIELDS_WITHOUT_SERVER_DEFAULT, ClassSpec
 from ciuic_api.spec.job import JobSpec
-from ciuic_api.spec.job_class import CLASS_KIND, CLASSES, FIELDS_WITHOUT_SERVER_DEFAULT, ClassSpec
+from ciuic_api.spec.job_class import CLASS_KIND, CLASSES
 from ciuic_api.spec.mutability import TRANSITIONS
 from ciuic_api.status.job import STATUS_GROUPS, JobStatus, group_fields
 from ciuic_api.stored_status import PUBLISHED_FAILURE_FIELDS, PUBLISHED_FAILURES, split_status

@@ -1,6 +1,7 @@
 """The base class and the validation helpers for API models."""
 
 import copy
+import threading
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
@@ -9,11 +10,25 @@ from typing import Annotated, Any, Self
 from pydantic import BaseModel, ConfigDict, Field, GetJsonSchemaHandler, ValidationError
 from pydantic.alias_generators import to_camel
 
+_BUILD_LOCK = threading.RLock()
+
 
 class Schema(BaseModel):
     """An immutable API model that uses camelCase in JSON and snake_case in Python, and rejects unknown fields."""
 
-    model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True)
+    model_config = ConfigDict(
+        alias_generator=to_camel,
+        populate_by_name=True,
+        extra="forbid",
+        frozen=True,
+        defer_build=True,  # A command uses few of the models that it imports.
+    )
+
+    @classmethod
+    def model_rebuild(cls, **options: Any) -> bool | None:
+        """Build the model at its first use. In pydantic 2.12, two threads must not do that at once."""
+        with _BUILD_LOCK:
+            return super().model_rebuild(**options)
 
     def to_json(self) -> dict[str, Any]:
         """Serialize the model as the API server stores it, with camelCase keys and without unset optional fields."""

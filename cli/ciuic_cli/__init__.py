@@ -2,4 +2,4 @@
 
 import gc
 
-gc.set_threshold(50_000)  # With the default of 700, collections take a tenth of the time of the imports.
+gc.set_threshold(50_000)  # With the default of 700, collections slow down the imports within a command.

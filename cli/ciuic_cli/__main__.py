@@ -1,21 +1,22 @@
 """The entry points. `deepseekjob` works on this machine, and `kubectl deepseek` in a cluster.
 
-Both have the same subcommands, and `views/places.py` says which of them each one shows.
+Both have the same subcommands, and `views/places.py` says which of them each one shows. Imports take most of a
+command's time, so only a subcommand that the command line names is imported.
 """
 
+import atexit
+import gc
 import importlib
 import sys
 from collections.abc import Collection
 from io import TextIOWrapper
-from typing import Annotated, Any
 
 import typer
 
 from deepseekjob.errors import ClientError
 
-from .commands.options import Context, Kubeconfig, Namespace, expand_option_groups, print_version
+from .commands.global_options import apply_global_options, apply_main_options
 from .common.console import is_local, print_error, show_notices
-from .completion import complete
 from .views.help_pages import ClusterPage, FinetunePage, MachinePage, MainPage, RunPage
 
 COMMANDS = {
@@ -49,7 +50,7 @@ PAGES = {"run": RunPage, "finetune": FinetunePage}
 
 
 def build_app(page: type[MainPage], names: Collection[str] = COMMANDS) -> typer.Typer:
-    """Return the program with this main page. Only the subcommands in `names` are imported."""
+    """Return the program with this main page. Subcommands that are not in `names` are listed, but cannot be used."""
     app = typer.Typer(
         cls=page,
         no_args_is_help=True,
@@ -58,49 +59,49 @@ def build_app(page: type[MainPage], names: Collection[str] = COMMANDS) -> typer.
         pretty_exceptions_enable=False,
     )
     app.callback()(apply_main_options)
-    for name in names:
-        module, _, attribute = COMMANDS[name].partition(".")
-        command = getattr(importlib.import_module(f"ciuic_cli.commands.{module}"), attribute)
-        if isinstance(command, typer.Typer):
-            group = typer.Typer(help=command.info.help, no_args_is_help=True, callback=apply_global_options)
-            for entry in command.registered_commands:
-                assert entry.callback is not None
-                group.command(entry.name)(expand_option_groups(entry.callback))
-            app.add_typer(group, name=name)
+    for name in COMMANDS:
+        if name in names:
+            _add_command(app, name)
         else:
-            app.command(name, cls=PAGES.get(name))(expand_option_groups(command))
+            app.command(name)(lambda: None)
     show_notices()
     return app
 
 
-def apply_main_options(
-    invocation: typer.Context,
-    namespace: Namespace = None,
-    context: Context = None,
-    kubeconfig: Kubeconfig = None,
-    version: Annotated[
-        bool, typer.Option("--version", help="Show the version and exit.", is_eager=True, callback=print_version)
-    ] = False,
-) -> None:
-    apply_global_options(invocation, namespace, context, kubeconfig)
+def _add_command(app: typer.Typer, name: str) -> None:
+    from .commands.options import expand_option_groups
+
+    module, _, attribute = COMMANDS[name].partition(".")
+    command = getattr(importlib.import_module(f"ciuic_cli.commands.{module}"), attribute)
+    if isinstance(command, typer.Typer):
+        group = typer.Typer(help=command.info.help, no_args_is_help=True, callback=apply_global_options)
+        for entry in command.registered_commands:
+            assert entry.callback is not None
+            group.command(entry.name)(expand_option_groups(entry.callback))
+        app.add_typer(group, name=name)
+    else:
+        app.command(name, cls=PAGES.get(name))(expand_option_groups(command))
 
 
-def apply_global_options(
-    invocation: typer.Context, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
-) -> None:
-    """Make the options before the subcommand the defaults of its own options."""
-    values = {"namespace": namespace, "context": context, "kubeconfig": kubeconfig}
-    given = {name: str(value) for name, value in values.items() if value is not None}
+def _load_app(page: type[MainPage], names: Collection[str]) -> typer.Typer:
+    """Build the program, and keep the garbage collector from searching its modules, which live until the end.
 
-    def build_defaults(command: Any) -> dict[str, Any]:
-        return given | {name: build_defaults(child) for name, child in getattr(command, "commands", {}).items()}
-
-    invocation.default_map = build_defaults(invocation.command)
+    These searches and the last one, at the exit, would take a quarter of a short command's time.
+    """
+    gc.disable()
+    app = build_app(page, names)
+    gc.freeze()
+    gc.enable()
+    atexit.register(gc.freeze)
+    return app
 
 
 def print_completions() -> None:
     """The entry point of `kubectl_complete-deepseek`."""
-    print(*complete(typer.main.get_command(build_app(ClusterPage)), sys.argv[1:]), sep="\n")
+    from .completion import complete
+
+    names = COMMANDS.keys() & sys.argv[1:-1] or COMMANDS  # The last word may be incomplete.
+    print(*complete(typer.main.get_command(_load_app(ClusterPage, names)), sys.argv[1:]), sep="\n")
 
 
 def run_on_machine() -> None:
@@ -118,9 +119,8 @@ def _run(page: type[MainPage]) -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")  # The terminal's encoding may lack some characters.
-    requested = [name for name in sys.argv[1:2] if name in COMMANDS]
     try:
-        build_app(page, requested or COMMANDS)(prog_name=page.place.program)
+        _load_app(page, sys.argv[1:])(prog_name=page.place.program)
     except ClientError as error:
         print_error(str(error))
         sys.exit(1)

@@ -1,15 +1,20 @@
 """The entry point of the Python client, which starts and finds jobs."""
 
+from __future__ import annotations
+
 from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from deepseekjob.cluster import kube
 from deepseekjob.cluster.machine import Machine, find_root
 from deepseekjob.cluster.store import build_store_settings
 from deepseekjob.errors import ClientError
 from deepseekjob.job import Job
-from deepseekjob.project.launch import JobPlan, plan_jobs, start_job
 from deepseekjob.project.task import Task
+
+if TYPE_CHECKING:  # Only a start needs the modules that check and pack a project, so the methods import them.
+    from deepseekjob.project.launch import JobPlan
 
 
 class Client:
@@ -106,6 +111,8 @@ class Client:
                 jobs = [client.start(plan) for plan in plans]
             ```
         """
+        from deepseekjob.project.launch import plan_jobs
+
         return plan_jobs(self.cluster, task, self._requested_namespace)
 
     def start(self, plan: JobPlan) -> Job:
@@ -122,6 +129,8 @@ class Client:
             ClientError: The name is taken, or the cluster or the store has refused the job.
             OSError: A local dataset cannot be read.
         """
+        from deepseekjob.project.launch import start_job
+
         start_job(plan)
         return Job(plan.cluster, plan.name)
 

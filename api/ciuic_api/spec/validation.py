@@ -2,8 +2,7 @@
 
 import difflib
 import functools
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import chain, islice
 from typing import Any
 
@@ -30,13 +29,9 @@ from .elastic import find_partition_error
 from .job import Accelerator, JobSpec
 from .log_rules import find_rule_errors
 from .resume_args import find_resume_args_error
+from .size_limits import SIZE_REMEDY, count_text_bytes
+from .size_limits import find_size_error as find_size_error
 
-MAX_SPEC_BYTES = 96 * 1024
-"""Most of a spec is passed to the agent in one environment variable, which Linux limits to 128 KiB."""
-MAX_SPEC_VALUES = 8192
-"""The maximum number of values in a spec, which allows for 4,096 rank weights. A decoded value can take 25 times as
-much memory as its JSON text."""
-MAX_SPEC_DEPTH = 32
 MAX_TOTAL_POD_BYTES = 128 * 1024**2
 """The limit for the size of a spec times its number of nodes."""
 MAX_METADATA_BYTES = 32 * 1024
@@ -44,43 +39,6 @@ MAX_METADATA_ENTRIES = 256
 """The limits for a job's labels together with the annotations that the operator reads. Both are copied to pods or
 groups."""
 MAX_REPORTED_ERRORS = 4
-
-_SIZE_REMEDY = "move large content to a ConfigMap or into the image"
-
-
-def find_size_error(raw_spec: Any) -> str | None:
-    """Return an error message if an unparsed spec is too large or too deeply nested, otherwise None.
-
-    The check stops at the first exceeded limit and does not recurse, so it is safe to call on any input.
-    """
-    if not isinstance(raw_spec, dict):
-        return None
-    pending = [(f"spec.{key}", value, 1) for key, value in raw_spec.items()]
-    values_by_field: Counter[str] = Counter()
-    bytes_by_field: Counter[str] = Counter()
-    while pending:
-        field, value, depth = pending.pop()
-        if depth > MAX_SPEC_DEPTH:
-            return f"{field} is nested more than {MAX_SPEC_DEPTH} levels deep; remove the nested content"
-        if not isinstance(value, dict | list):
-            bytes_by_field[field] += _count_text_bytes(value)
-            continue
-        values_by_field[field] += len(value)
-        if values_by_field.total() > MAX_SPEC_VALUES:
-            largest, _ = values_by_field.most_common(1)[0]
-            return f"{largest} is too large: a spec can have at most {MAX_SPEC_VALUES} values; {_SIZE_REMEDY}"
-        children: Iterable[Any] = value
-        if isinstance(value, dict):
-            bytes_by_field[field] += sum(map(_count_text_bytes, value))
-            children = value.values()
-        pending.extend((field, child, depth + 1) for child in children)
-    if bytes_by_field.total() > MAX_SPEC_BYTES:
-        largest, size = bytes_by_field.most_common(1)[0]
-        return (
-            f"{largest} has {size // 1024} KiB, and the whole spec can have at most {MAX_SPEC_BYTES // 1024} KiB;"
-            f" {_SIZE_REMEDY}"
-        )
-    return None
 
 
 @functools.lru_cache(maxsize=1024)
@@ -106,7 +64,7 @@ def limit_metadata(metadata: Mapping[str, Any]) -> tuple[dict[str, str], dict[st
     labels = dict(metadata.get("labels") or {})
     annotations = {key: text for key, text in (metadata.get("annotations") or {}).items() if key.startswith(prefixes)}
     count = len(labels) + len(annotations)
-    size = sum(_count_text_bytes("".join((*part, *map(str, part.values())))) for part in (labels, annotations))
+    size = sum(count_text_bytes("".join((*part, *map(str, part.values())))) for part in (labels, annotations))
     if count <= MAX_METADATA_ENTRIES and size <= MAX_METADATA_BYTES:
         return labels, annotations, None
 
@@ -120,7 +78,7 @@ def limit_metadata(metadata: Mapping[str, Any]) -> tuple[dict[str, str], dict[st
     )
     free_bytes = MAX_METADATA_BYTES
     for kept, key, text in islice(candidates, MAX_METADATA_ENTRIES):
-        if (entry_bytes := _count_text_bytes(f"{key}{text}")) <= free_bytes:
+        if (entry_bytes := count_text_bytes(f"{key}{text}")) <= free_bytes:
             kept[key] = text
             free_bytes -= entry_bytes
     error = (
@@ -162,7 +120,7 @@ def find_pod_errors(spec: JobSpec) -> list[str]:
     if spec_bytes * spec.nodes > MAX_TOTAL_POD_BYTES:
         errors.append(
             f"spec has {spec_bytes // 1024} KiB, and a job with {spec.nodes} nodes can have at most"
-            f" {MAX_TOTAL_POD_BYTES // spec.nodes // 1024} KiB; {_SIZE_REMEDY}"
+            f" {MAX_TOTAL_POD_BYTES // spec.nodes // 1024} KiB; {SIZE_REMEDY}"
         )
     return errors
 
@@ -244,7 +202,3 @@ def outlives_pod(spec: JobSpec, path: str) -> bool:
     if spec.checkpoint is not None and (spec.checkpoint.path or "").startswith(PVC_SCHEME):
         directories.append(STORE_VOLUME_PATH)
     return any(f"{path}/".startswith(f"{directory.rstrip('/')}/") for directory in directories)
-
-
-def _count_text_bytes(scalar: object) -> int:
-    return len(str(scalar).encode(errors="replace"))

@@ -37,10 +37,6 @@ def start_chat(
     ] = False,
     local: Annotated[bool, typer.Option("--local")] = True,
 ) -> None:
-    """Talk to a model before or after a fine-tune, with the chat template and the quantization of its training.
-
-    Each piped line is a separate question, and standard output then has only the answers.
-    """
     require_trainer()
     machine = Machine(find_root())
     require_supported_model(name)

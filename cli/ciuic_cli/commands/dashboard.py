@@ -32,10 +32,6 @@ def serve_dashboard(
     *,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Open a read-only web dashboard with curves, ranks, failures and logs.
-
-    It runs on this machine and shows only what your Kubernetes credentials can read.
-    """
     from ciuic_cli.dashboard.server import Dashboard, start_server  # Importing aiohttp would slow down other commands.
 
     cluster = cluster_options.connect()

@@ -54,11 +54,6 @@ def delete_jobs(
     run_options: RunOptions,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Delete jobs and their pods. Their runs stay in the store, unless you add --purge.
-
-    This does not wait for a final checkpoint. To save one, stop the job first. --purge shows what it will delete and
-    asks for confirmation. It also works for a job that was deleted or has expired.
-    """
     settings = run_options.build_settings()
     if not purge and (settings or older_than is not None):
         raise ClientError("--older-than, --run and --store select what to purge; add --purge, or remove them")

@@ -14,7 +14,8 @@ from deepseekjob.cluster.installation import Health, check_installation, list_op
 from deepseekjob.cluster.job_summary import read_preflight
 from deepseekjob.errors import ClientError
 
-from .options import ClusterOptions, Context, Kubeconfig, Output
+from .global_options import Context, Kubeconfig
+from .options import ClusterOptions, Output
 
 
 def run_doctor(

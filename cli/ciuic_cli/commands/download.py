@@ -35,13 +35,6 @@ def download_results(
     run_options: RunOptions,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Download the files or a checkpoint of a job, also after the job was deleted.
-
-    You get the working directory and the checkpoint directory as the command has left them, also after a failure or a
-    stop, without unchanged inputs. A running job gives the files that it has written so far, and a fine-tuning job its
-    exported model. Nothing is written outside the destination. If a download is interrupted, the same command
-    continues it.
-    """
     job = Job(cluster_options.connect(), name, run_options.build_settings())
     body = job.cluster.find_job(name) if job.cluster.is_local else None
     if body is not None and RunLocation.from_job(body) is None and destination is None:

@@ -91,11 +91,6 @@ def fine_tune(
     output: DryRunOutput = OutputFormat.TABLE,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Fine-tune a model with LoRA on your data, and export the adapter.
-
-    It uses one GPU, or CPUs if the cluster has none. Local files are uploaded. The same command continues the job, and
-    other settings or records begin a new one.
-    """
     require_supported_model(model)
     if Path(model).is_file():
         raise ClientError(

@@ -57,7 +57,6 @@ def wait_for_jobs(
     *,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Wait until jobs have ended. The exit code is 0 only if all have completed."""
     jobs = select_jobs(cluster_options.create_client(), names, selector)
     started_at = time.monotonic()
 
@@ -82,11 +81,6 @@ def stop_jobs(
     *,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Save a final checkpoint, stop jobs and release their nodes.
-
-    A job stays in the state Suspended until you resume or delete it. A script that cannot save on request keeps its
-    newest checkpoint. --selector skips the jobs that have already finished.
-    """
     jobs = _select_unfinished(cluster_options.create_client(), names, selector)
     stopping = apply_to_jobs(jobs, Job.stop)
     started_at = time.monotonic()  # All jobs save at the same time.
@@ -147,7 +141,6 @@ def describe_saved(job: JobSummary) -> str:
 
 
 def resume_jobs(names: JobNames = None, selector: Selector = "", *, cluster_options: ClusterOptions) -> None:
-    """Resume stopped jobs from their newest checkpoints."""
     jobs = _select_unfinished(cluster_options.create_client(), names, selector)
 
     def resume(job: Job) -> None:

@@ -35,10 +35,6 @@ def show_logs(
     run_options: RunOptions,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Print the log of one rank, all ranks or the rank that failed last, also after the job was deleted.
-
-    `--rank failed` shows only the attempt that failed, unless you add `--attempt` or `--follow`.
-    """
     job = Job(cluster_options.connect(), name, run_options.build_settings())
     printer = LinePrinter(timestamps=timestamps, records=json)
     polls = deque[JobSummary](maxlen=1)

@@ -1,35 +1,33 @@
 """The arguments and options that several subcommands share.
 
 Options that always appear together form a group, such as `ClusterOptions`. A command takes a group as one keyword-only
-parameter.
+parameter. Every subcommand imports this module, so it imports the store and the client only where they are used.
 """
 
 import functools
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
-from importlib import metadata
-from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from ciuic_cli.common.console import is_local, print_error, print_hint
 from ciuic_cli.common.output import OutputFormat
-from deepseekjob import Client, Job
 from deepseekjob.cluster import kube
 from deepseekjob.cluster.kube import Cluster, Json
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.machine import Machine, find_root
-from deepseekjob.cluster.store import build_store_settings, locate_run
 from deepseekjob.errors import ClientError
+
+from .global_options import Context, Kubeconfig, Namespace
+
+if TYPE_CHECKING:
+    from deepseekjob import Client, Job
 
 JobName = Annotated[str, typer.Argument(help="Name of the job.")]
 JobNames = Annotated[list[str] | None, typer.Argument(metavar="[NAME]...", help="Names of the jobs.")]
 Selector = Annotated[str, typer.Option("--selector", "-l", help="Select the jobs by label, such as sweep=lr.")]
-Namespace = Annotated[str | None, typer.Option("--namespace", "-n", help="Namespace (default: from the context).")]
-Context = Annotated[str | None, typer.Option(help="Name of the kubeconfig context to use.")]
-Kubeconfig = Annotated[Path | None, typer.Option(help="Path to the kubeconfig file.")]
 AllNamespaces = Annotated[bool, typer.Option("--all-namespaces", "-A", help="Include the jobs of all namespaces.")]
 Output = Annotated[OutputFormat, typer.Option("--output", "-o", help="Output format.")]
 DryRunOutput = Annotated[
@@ -70,7 +68,9 @@ class ClusterOptions:
             return Machine(find_root())
         return kube.connect(self.kubeconfig, self.context, self.namespace)
 
-    def create_client(self) -> Client:
+    def create_client(self) -> "Client":
+        from deepseekjob import Client
+
         return Client(self.namespace, context=self.context, kubeconfig=self.kubeconfig, local=self.local)
 
 
@@ -84,11 +84,15 @@ class RunOptions:
     store_endpoint: StoreEndpoint = None
 
     def build_settings(self) -> Json:
+        from deepseekjob.cluster.store import build_store_settings
+
         return build_store_settings(
             self.store_path, self.store_secret, self.store_endpoint, self.run, is_local=is_local.get()
         )
 
     def locate(self, cluster: Cluster, name: str) -> RunLocation:
+        from deepseekjob.cluster.store import locate_run
+
         if "/" in name:
             raise ClientError(f"{name} is a path, but this command takes a name; `kubectl deepseek list` shows them")
         return locate_run(cluster, name, self.build_settings())
@@ -117,13 +121,7 @@ def expand_option_groups(command: Callable[..., None]) -> Callable[..., None]:
     return call
 
 
-def print_version(is_requested: bool) -> None:
-    if is_requested:
-        print(f"deepseekjob {metadata.version('deepseekjob')}")
-        raise typer.Exit
-
-
-def select_jobs(client: Client, names: Sequence[str] | None, selector: str) -> list[Job]:
+def select_jobs(client: "Client", names: Sequence[str] | None, selector: str) -> list["Job"]:
     """Return the jobs that the arguments or --selector name. Raises ClientError if that gives none."""
     if names and selector:
         raise ClientError("job names cannot be combined with --selector; remove one of them")
@@ -139,7 +137,7 @@ def select_jobs(client: Client, names: Sequence[str] | None, selector: str) -> l
     )
 
 
-def apply_to_jobs(jobs: Sequence[Job], action: Callable[[Job], object]) -> list[Job]:
+def apply_to_jobs(jobs: Sequence["Job"], action: Callable[["Job"], object]) -> list["Job"]:
     """Call `action` with each job, and return those for which it has succeeded.
 
     An error is printed, and does not affect the other jobs. The error of a single job is raised instead.

@@ -150,13 +150,6 @@ def run_project(
     output: DryRunOutput = OutputFormat.TABLE,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Run a command with the files of the current directory, or apply a job file.
-
-    With a command, or if the job file has spec.code, the directory is uploaded and a new job is created. Any other job
-    file is applied under its own name, which updates an existing job and retries a failed one.
-
-    Prints the log, and exits with code 0 if the job completes. Ctrl+C detaches, and the job continues.
-    """
     task = Task(
         command=command or (),
         file=file,

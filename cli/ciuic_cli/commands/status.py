@@ -23,7 +23,6 @@ from ciuic_cli.views.status import (
     render_job,
     render_job_list,
 )
-from deepseekjob import Job
 from deepseekjob.cluster.idle_time import find_unusual_idle_seconds
 from deepseekjob.cluster.job_summary import JobSummary, get_annotations, summarize_job
 from deepseekjob.cluster.kube import Cluster
@@ -45,7 +44,6 @@ def list_jobs(
     cluster_options: ClusterOptions,
     mine: Annotated[bool, typer.Option("--mine", help="List only the jobs that you have started with run.")] = False,
 ) -> None:
-    """List jobs with their state and progress."""
     cluster = cluster_options.connect()
     jobs = cluster.list_jobs(all_namespaces, selector)
     if mine:
@@ -83,7 +81,6 @@ def show_status(
     *,
     cluster_options: ClusterOptions,
 ) -> None:
-    """Show a job's state, progress, pods, checkpoints and last failure."""
     if history and (watch or name is None):
         raise ClientError("--history needs a job name, and cannot be combined with --watch")
     if name is not None and all_namespaces:
@@ -220,6 +217,7 @@ def _watch_lines(cluster: Cluster, name: str, job: JobSummary) -> JobSummary:
             return job
         time.sleep(POLL_SECONDS)
         try:
-            job = Job(cluster, name).status()
+            body = cluster.get_job(name)
+            job = summarize_job(body, cluster.list_pods(body))
         except ApiUnreachableError as error:
             print_hint(f"{error}; retrying")

@@ -22,7 +22,8 @@ class Place:
     hidden_options: tuple[str, ...]
     """Each is an option of all pages, or a page and its option."""
     texts: Mapping[str, str] = field(default_factory=dict)
-    """The help of a page, of an option of all pages, or of a page and its option or argument."""
+    """The help of a page, of an option of all pages, or of a page and its option or argument. Each everyday command
+    has its text here instead of a docstring, so that the main page imports no command."""
     missing_commands: str
     """The advice for a command that only the other place has."""
 
@@ -95,7 +96,35 @@ CLUSTER = Place(
         "version": ("version", "version --client"),
     },
     hidden_options=("--local", "--alerts"),
-    texts={"": "Run, monitor and manage DeepSeekJobs in a Kubernetes cluster. For this machine, use `deepseekjob`."},
+    texts={
+        "": "Run, monitor and manage DeepSeekJobs in a Kubernetes cluster. For this machine, use `deepseekjob`.",
+        "finetune": "Fine-tune a model with LoRA on your data, and export the adapter.\n\nIt uses one GPU, or CPUs if"
+        " the cluster has none. Local files are uploaded. The same command continues the job, and other settings or"
+        " records begin a new one.",
+        "run": "Run a command with the files of the current directory, or apply a job file.\n\nWith a command, or if"
+        " the job file has spec.code, the directory is uploaded and a new job is created. Any other job file is"
+        " applied under its own name, which updates an existing job and retries a failed one.\n\nPrints the log, and"
+        " exits with code 0 if the job completes. Ctrl+C detaches, and the job continues.",
+        "list": "List jobs with their state and progress.",
+        "status": "Show a job's state, progress, pods, checkpoints and last failure.",
+        "logs": "Print the log of one rank, all ranks or the rank that failed last, also after the job was"
+        " deleted.\n\n`--rank failed` shows only the attempt that failed, unless you add `--attempt` or `--follow`.",
+        "wait": "Wait until jobs have ended. The exit code is 0 only if all have completed.",
+        "stop": "Save a final checkpoint, stop jobs and release their nodes.\n\nA job stays in the state Suspended"
+        " until you resume or delete it. A script that cannot save on request keeps its newest checkpoint. --selector"
+        " skips the jobs that have already finished.",
+        "resume": "Resume stopped jobs from their newest checkpoints.",
+        "delete": "Delete jobs and their pods. Their runs stay in the store, unless you add --purge.\n\nThis does not"
+        " wait for a final checkpoint. To save one, stop the job first. --purge shows what it will delete and asks for"
+        " confirmation. It also works for a job that was deleted or has expired.",
+        "download": "Download the files or a checkpoint of a job, also after the job was deleted.\n\nYou get the"
+        " working directory and the checkpoint directory as the command has left them, also after a failure or a stop,"
+        " without unchanged inputs. A running job gives the files that it has written so far, and a fine-tuning job"
+        " its exported model. Nothing is written outside the destination. If a download is interrupted, the same"
+        " command continues it.",
+        "dashboard": "Open a read-only web dashboard with curves, ranks, failures and logs.\n\nIt runs on this machine"
+        " and shows only what your Kubernetes credentials can read.",
+    },
     missing_commands="It works only on this machine. Download the results, and use `deepseekjob {name} DIRECTORY`.",
 )
 
@@ -166,6 +195,8 @@ MACHINE = Place(
         " records begin a new one.",
         "finetune model": "Hugging Face ID, modelscope://OWNER/NAME, the directory of a model or an adapter, or the"
         " name of an earlier run.",
+        "chat": "Talk to a model before or after a fine-tune, with the chat template and the quantization of its"
+        " training.\n\nEach piped line is a separate question, and standard output then has only the answers.",
         "chat name": "Name of a run, or the ID or the directory of a model or an adapter.",
         "run": "Run a command or a job file in the foreground, and restart it after a crash or a hang.\n\nCtrl+C stops"
         " it, and the same command with the run's --name continues it. The exit code is that of the command.",

@@ -4,17 +4,19 @@ import os
 import re
 import shlex
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 from ciuic_api import names
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME
 from ciuic_api.spec.job_class import read_pinned_class
 from ciuic_api.wire.agent_config import StoreConfig, find_store_directory
-from ciuic_store.local_files import is_plain_path
-from ciuic_store.run_links import FoundRun
 from deepseekjob.errors import ClientError
 
 from .job_summary import get_annotations
 from .kube import Json
+
+if TYPE_CHECKING:
+    from ciuic_store.run_links import FoundRun
 
 TRUSTED_STORES_ENV = "CIUIC_TRUSTED_STORES"
 """This variable lists the endpoints and volumes for which the plugin may use its user's own rights, separated by
@@ -36,7 +38,7 @@ class RunLocation:
     """The job, if it is known. Whoever may edit it has chosen all other fields, except `class_template`."""
     class_template: Json = field(default_factory=dict)
     """The pod template of the job's class, or of the namespace's default class. An administrator has written it."""
-    found: FoundRun | None = None
+    found: "FoundRun | None" = None
     """The result of the search, if the run was found by the name of a deleted job."""
 
     @classmethod
@@ -71,6 +73,8 @@ class RunLocation:
 
     def check(self) -> None:
         """Raise ClientError unless the run is a directory below the root of a bucket or a volume."""
+        from ciuic_store.local_files import is_plain_path  # Commands that read no store use this module too.
+
         if not re.fullmatch(CHECKPOINT_URI_PATTERN, self.path) or not is_plain_path(self.prefix):
             raise ClientError(
                 f"{self.uri!r} is not the location of a run; use a checkpoint.path that begins with s3:// or pvc://,"

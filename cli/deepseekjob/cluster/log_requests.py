@@ -8,7 +8,6 @@ from datetime import datetime
 from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import LogLine
 from ciuic_api.status.job import Failure
-from ciuic_api.training.spec import TrackerKind
 from ciuic_store.run_archive import RunArchive
 from deepseekjob.errors import ClientError, NotFoundError
 
@@ -93,9 +92,14 @@ def _list_recorded_output(failure: Failure | None, selection: LogFilter, request
     return [notice, *lines[-(request.tail or len(lines)) :]]
 
 
+def _prints_records(body: Json) -> bool:
+    from ciuic_api.training.spec import TrackerKind  # Other requests do not need this large module.
+
+    return TrackerKind.JSON_STDOUT in (body["spec"].get("training") or {}).get("trackers", ())
+
+
 def _check_request(body: Json, job: JobSummary, request: LogRequest) -> None:
-    trackers = (body["spec"].get("training") or {}).get("trackers", ())
-    if request.records and TrackerKind.JSON_STDOUT not in trackers:
+    if request.records and not _prints_records(body):
         raise ClientError(
             f"job {job.name} prints no JSON records;"
             " with the built-in trainer, add JsonStdout to spec.training.trackers"

@@ -19,7 +19,6 @@ from ciuic_api import names
 from ciuic_api.spec.pod.template import build_effective_template
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.status.job import INACTIVE_STATES, State
-from ciuic_api.training.spec import EXPORT_DIRECTORY
 from ciuic_api.wire.agent_config import STORE_VOLUME_PATH
 from ciuic_store.backends.base import PART_BYTES, ObjectInfo, Store, StoreError, StoreUnreachableError
 from ciuic_store.backends.remote import RemoteStore
@@ -132,6 +131,8 @@ def _locate_export(location: RunLocation, spec: Json, *, is_local: bool = False)
 
     An archived spec may have a hash in place of any field.
     """
+    from ciuic_api.training.spec import EXPORT_DIRECTORY  # Only a download needs this large module.
+
     match spec:
         case {"training": {"export": {"path": str(path)}}}:
             pass

@@ -29,7 +29,8 @@ from ciuic_api.schema import (
 )
 from ciuic_api.spec.job import Accelerator, JobSpec
 from ciuic_api.spec.loader import MAX_FILE_BYTES, TOO_LARGE, load_documents
-from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error, limit_metadata
+from ciuic_api.spec.size_limits import find_size_error
+from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, limit_metadata
 from ciuic_api.training.deepspeed_config import DeepSpeed
 from ciuic_api.training.memory_estimate import estimate_memory, find_model_size_error
 from ciuic_api.training.model import Preset

@@ -7,7 +7,7 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from ciuic_api.spec.job_class import ClassSpec
+from ciuic_api.spec.class_spec import ClassSpec
 from ciuic_api.status.job import State
 from ciuic_api.wire.preflight import Preflight, Variable
 from ciuic_operator.planner import plan

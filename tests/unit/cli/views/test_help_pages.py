@@ -8,9 +8,9 @@ import pytest
 import typer.main
 from typer.testing import CliRunner
 
-from ciuic_cli.__main__ import COMMANDS
+from ciuic_cli.__main__ import COMMANDS, build_app
 from ciuic_cli.completion import complete
-from ciuic_cli.views.help_pages import EQUIVALENTS, list_examples
+from ciuic_cli.views.help_pages import EQUIVALENTS, ClusterPage, MachinePage, list_examples
 from ciuic_cli.views.places import CLUSTER, MACHINE, Place
 from tests.support.cli_apps import KUBERNETES_WORDS, app, machine_app
 
@@ -58,6 +58,12 @@ def test_main_page_states_its_place_and_names_all_of_its_commands(program: str) 
     for name, command in ROOTS[program].commands.items():
         assert name in text
         assert (command.help[:25] in text) == (name in place.everyday_commands)
+
+
+@pytest.mark.parametrize("page", [ClusterPage, MachinePage])
+def test_main_page_is_complete_without_importing_a_command(page) -> None:
+    loaded, unloaded = (CliRunner().invoke(build_app(page, names), ["--help"]).output for names in (COMMANDS, ()))
+    assert unloaded == loaded
 
 
 def test_every_command_and_every_replaced_text_has_a_place() -> None:
