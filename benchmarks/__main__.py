@@ -33,6 +33,9 @@ BENCHMARKS = {
     ),
     "hook-overhead": Benchmark("hook_overhead", "The CPU time that the startup hook adds"),
     "local-overhead": Benchmark("local_overhead", "The start and the steps of a local run compared with torchrun"),
+    "response-times": Benchmark(
+        "response_times.__main__", "Commands, the dashboard and a job's start beside kubectl; needs `make images`"
+    ),
     "fine-tuning": Benchmark("fine_tuning.__main__", "The speed and memory of fine-tunes beside TRL and plain ZeRO-3"),
     "save-pauses": Benchmark("save_pauses", "A pooled automatic save compared with an ordinary one"),
     "save-planning": Benchmark(
