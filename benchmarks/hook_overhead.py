@@ -43,7 +43,7 @@ print(f"Step: {step * 1e3:.1f} ms. Heartbeat and monitor thread: {cost * 1e3:.3f
 STARTUP = "import time; print(time.process_time())"
 DISCOVERY = """
 import time
-from ciuic.hook.installer import find_entry_points
+from ciuic.hook.entry_points import find_entry_points
 start = time.process_time()
 find_entry_points()
 middle = time.process_time()

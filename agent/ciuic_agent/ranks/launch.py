@@ -18,7 +18,7 @@ import psutil
 
 from ciuic.ipc import fault_injection, flight_recorder, fork_points, launchers, progress, rank_env
 from ciuic.ipc.atomic_files import link_atomically
-from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, RankVariables, write_instruction
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, BYTECODE_DIR, SITE_DIR, RankVariables, write_instruction
 from ciuic.ipc.launchers import Topology
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.accelerators import Vendor, parse_vendor
@@ -520,6 +520,7 @@ class Launcher:
         base |= {variable.name: variable.value for variable in self.list_variables()}
         if self._uses_startup_hook:
             base["PYTHONPATH"] = os.pathsep.join((str(SITE_DIR), base["PYTHONPATH"]))
+            base[BYTECODE_DIR] = str(self.scratch_dir / "bytecode")
         return base
 
 

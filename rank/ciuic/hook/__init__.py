@@ -4,8 +4,8 @@ It runs in the user's interpreter, so it supports Python 3.9 and imports only th
 `startup`.
 
 - What a process is, and how it ends: `registration`, `launcher_support`, `ray_support`, `shell_scripts` and `exits`.
-- Frameworks: `installer` attaches the `adapters`, which wrap functions with `patching`. Other modules read their
-  declarations through `frameworks`.
+- Frameworks: `frameworks` has their names. Once a program imports one, `libraries` has the `installer` attach the
+  `adapters` and those from `entry_points`, which wrap functions with `patching`.
 - Progress: `heartbeats` receives the steps. `activity` and `divergence` find hangs and NaN values.
 - Checkpoints: the package `checkpoints` receives the saves and loads, with the help of `training_stages`,
   `training_facts`, `state_digest` and `pending_files`. The package `saves` makes a script save on request.

@@ -18,9 +18,7 @@ import signal
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -28,10 +26,11 @@ from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir
 from ciuic.ipc.exits import get_own_code_file
 from ciuic.ipc.processes import FatalError, ProcessRecord, ProcessRole, Program
+from ciuic.protocol.lazy_dataclasses import replace
 from ciuic.protocol.records import ShellEffect
 from ciuic.system import procfs
 
-from . import errors, frameworks, shell_scripts
+from . import frameworks, shell_scripts
 from .patching import after_fork, before_call, guarded, wrap
 
 MAX_TEXT_CHARACTERS = 16 * 1024
@@ -54,6 +53,8 @@ def format_uncaught_exception() -> str:
 
 
 def _format_traceback(error: BaseException) -> str:
+    import traceback
+
     return _limit_text("".join(traceback.format_exception(type(error), error, error.__traceback__)))
 
 
@@ -75,6 +76,8 @@ def record_uncaught_exception(directory: Path) -> bool:
 
 @guarded
 def _record_fatal_error(directory: Path, error: BaseException) -> None:
+    from . import errors
+
     root = errors.find_root(error)
     record = FatalError(
         error_type=errors.format_type(error),
@@ -128,7 +131,7 @@ def is_launcher_called_by_program(directory: Path) -> bool:
         role = processes.read_record(directory, pid).program.role
         if is_above_launcher and role in (ProcessRole.PROGRAM, ProcessRole.TOOL):
             arguments = os.fsdecode(procfs.read_file(pid, "cmdline")).split("\0")[:2]
-            if not any(frameworks.is_front_end(Path(argument).name) for argument in arguments):
+            if not any(Path(argument).name in frameworks.FRONT_ENDS for argument in arguments):
                 return True
         is_above_launcher |= role is ProcessRole.LAUNCHER
     return False

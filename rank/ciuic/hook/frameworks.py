@@ -1,15 +1,36 @@
-"""What the adapters declare about their frameworks, for the modules that the adapters themselves import.
+"""The facts about frameworks that the hook needs before it has imported the adapters, or that these import themselves.
 
-These facts also hold while an adapter is disabled, because the program still uses the framework.
+They also hold while an adapter is disabled, because the program still uses the framework.
 """
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from .adapters.adapter import Adapter, BuiltInAdapter
+
+PACKAGES = (
+    "accelerate", "deepspeed", "lightning", "lightning_fabric", "megatron", "mlflow", "peft", "pytorch_lightning",
+    "ray", "safetensors", "swanlab", "swift", "torch", "torchtitan", "transformers", "verl", "wandb",
+)  # fmt: skip
+"""The top-level packages in which `libraries` wraps something."""
+LAUNCHERS = {
+    **dict.fromkeys(("torchrun", "torch.distributed.run", "torch.distributed.launch"), "torchrun"),
+    **dict.fromkeys(("accelerate-launch", "accelerate.commands.launch"), "accelerate launch"),
+    **dict.fromkeys(("deepspeed", "deepspeed.launcher.runner", "deepspeed.launcher.launch"), "deepspeed"),
+}
+"""The launcher to which each Python program or module belongs."""
+FRONT_ENDS = ("trl", "swift", "llamafactory-cli", "axolotl")
+"""The programs that start a launcher, but would first join the process group if they saw RANK and WORLD_SIZE."""
+LAUNCH_COMMANDS = (
+    r"torchrun|torch\.distributed\.(run|launch)",
+    "accelerate[ -]launch",
+    "deepspeed(?= )",
+    "(llamafactory-cli|axolotl) train",
+    "(trl|swift|megatron) (sft|pt|rlhf|dpo|grpo|kto)",
+)
+"""Regular expressions for the first words of the commands in a shell script that start workers."""
 
 built_in: list[BuiltInAdapter] = []
 """The package `adapters` fills this list when it is imported."""
@@ -17,30 +38,5 @@ installed: list[Adapter] = []
 """The adapters from entry points. Each is added once the program has imported its framework."""
 
 
-def find_default_timeout(module: str) -> timedelta:
-    """Return the default group timeout of the framework to which a module belongs, or zero if it has none."""
-    for adapter in (*installed, *built_in):
-        for package, default in adapter.group_timeouts.items():
-            if f"{module}.".startswith(f"{package}."):
-                return default if isinstance(default, timedelta) else default()
-    return timedelta()
-
-
 def list_trusted_packages() -> list[str]:
     return [package for adapter in (*installed, *built_in) for package in adapter.trusted_packages]
-
-
-def find_launcher(program: str) -> str | None:
-    """Return the launcher to which a Python program or module belongs, or None."""
-    for adapter in built_in:
-        if program in adapter.launchers:
-            return adapter.launchers[program]
-    return None
-
-
-def is_front_end(program: str | None) -> bool:
-    return any(program in adapter.front_ends for adapter in built_in)
-
-
-def list_launch_commands() -> list[str]:
-    return [adapter.launch_commands for adapter in built_in if adapter.launch_commands]

@@ -22,6 +22,15 @@ RAY_TRAIN_DEFAULT = timedelta(minutes=30)
 """Ray has no adapter that could declare this in `group_timeouts`."""
 
 
+def find_default_timeout(module: str) -> timedelta:
+    """Return the default group timeout of the framework to which a module belongs, or zero if it has none."""
+    for adapter in (*frameworks.installed, *frameworks.built_in):
+        for package, default in adapter.group_timeouts.items():
+            if f"{module}.".startswith(f"{package}."):
+                return default if isinstance(default, timedelta) else default()
+    return timedelta()
+
+
 class TimeoutObserver:
     """Publishes the longest raised timeout of this process.
 
@@ -55,7 +64,7 @@ class TimeoutObserver:
             default = self._c10d._get_default_timeout(backend)
         for frame, _ in traceback.walk_stack(sys._getframe()):
             module = frame.f_globals.get("__name__", "")
-            default = max(default, frameworks.find_default_timeout(module))
+            default = max(default, find_default_timeout(module))
             if module.startswith("ray.train."):
                 default = max(default, RAY_TRAIN_DEFAULT)
         return default

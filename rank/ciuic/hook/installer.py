@@ -1,11 +1,8 @@
-"""Finds the adapters of this process, attaches each when the program imports its framework, and reports their states.
+"""Attaches each adapter of this process when the program imports its framework, and reports their states.
 
 An installed package adds an adapter with an entry point in the group `ciuic.adapters`. The entry point has the name of
 the framework's module, and is loaded only after the program has imported that module. So a process that does not use
 the framework never runs the package's code, and the package may import its framework.
-
-Every Python process looks for entry points. This module reads their files itself, because importing and asking
-`importlib.metadata` takes many times as long. `make bench NAME=hook-overhead` measures both.
 """
 
 from __future__ import annotations
@@ -13,9 +10,7 @@ from __future__ import annotations
 import importlib
 import os
 import re
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial, reduce
 from typing import Any
 
@@ -28,34 +23,10 @@ from . import frameworks
 from .adapters import pytorch
 from .adapters.adapter import Adapter, BuiltInAdapter
 from .checkpoints import checkpoints
+from .entry_points import list_distributions
 from .heartbeats import heartbeats
 from .patching import WrapperGroup, after_import, guarded, log
 from .saves.save_requests import save_requests
-
-_SECTION = b"[ciuic.adapters]"
-_ENTRY_POINT = re.compile(r"^ *([\w.]+) *= *([\w.]+:[\w.]+)", re.MULTILINE)
-
-
-def _list_distributions() -> Iterator[tuple[str, str]]:
-    """Yield the parent and the name of each metadata directory, in the order in which Python searches for modules."""
-    for directory in sys.path:
-        with suppress(OSError):
-            for name in os.listdir(directory or "."):  # noqa: PTH208 - pathlib would double the time
-                if name.endswith((".dist-info", ".egg-info")):
-                    yield directory or ".", name
-
-
-def find_entry_points() -> dict[str, str]:
-    """Return the `module:attribute` of each installed adapter by its name. This imports nothing."""
-    found: dict[str, str] = {}
-    for directory, name in _list_distributions():
-        try:
-            with open(f"{directory}/{name}/entry_points.txt", "rb", buffering=0) as file:  # noqa: PTH123
-                section = file.read().partition(_SECTION)[2].partition(b"\n[")[0]
-        except OSError:
-            continue
-        found = dict(_ENTRY_POINT.findall(section.decode(errors="replace"))) | found
-    return found
 
 
 def _normalize(distribution: str) -> str:
@@ -69,7 +40,7 @@ def _parse_version(version: str) -> list[int]:
 def assess_versions(adapter: Adapter) -> tuple[AdapterState, str]:
     """Return whether an adapter may attach, and a sentence about the versions. It attaches to an unknown version."""
     installed: dict[str, str] = {}
-    for _, directory in _list_distributions():
+    for _, directory in list_distributions():
         name, _, version = directory.rpartition(".")[0].partition("-")
         if version:  # A build leaves `<name>.egg-info` beside the source.
             installed.setdefault(_normalize(name), version)
@@ -93,9 +64,8 @@ class Installer:
     def __init__(self) -> None:
         self._uses: dict[str, AdapterUse] = {}
 
-    def install(self, built_in: Sequence[BuiltInAdapter]) -> None:
+    def install(self, built_in: Sequence[BuiltInAdapter], entry_points: Mapping[str, str]) -> None:
         """Wait for the frameworks of all adapters. An installed adapter replaces a built-in one of the same name."""
-        entry_points = find_entry_points()
         known = sorted({*entry_points, *(adapter.name for adapter in built_in)})
         disabled = os.environ.get(DISABLED_ADAPTERS, "").split()
         for name in disabled:

@@ -8,12 +8,10 @@ that the adapter can do without belongs in a function that is `guarded`.
 from __future__ import annotations
 
 import functools
-import inspect
 import os
 import signal
 import sys
-import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib.machinery import ModuleSpec
 from types import ModuleType
@@ -24,6 +22,7 @@ Result = TypeVar("Result")
 _PASS_MARK = "_ciuic_is_for_program"
 
 _callbacks: dict[str, list[Callable[[Any], object]]] = {}
+_preparations: dict[str, Callable[[], object]] = {}
 _fork_callbacks: list[Callable[[], object]] = []
 
 
@@ -93,6 +92,8 @@ def passing_errors() -> Iterator[None]:
 def _is_for_program(error: Exception) -> bool:
     """Return whether an error comes from `passing_errors`, or from a signal handler, which can run within any
     wrapper."""
+    import traceback
+
     handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
     frames = traceback.walk_tb(error.__traceback__)
     return _PASS_MARK in vars(error) or any(frame.f_code in handlers for frame, _ in frames)
@@ -138,8 +139,9 @@ def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
     The caller gets the errors of the original. After an error of `around`, the original is called unless it has been
     already.
     """
-    attribute: Any = inspect.getattr_static(owner, name, None)
-    is_decorated = inspect.isclass(owner) and isinstance(attribute, (classmethod, staticmethod))
+    classes = owner.__mro__ if isinstance(owner, type) else ()
+    attribute: Any = next((vars(each)[name] for each in classes if name in vars(each)), None)
+    is_decorated = isinstance(attribute, (classmethod, staticmethod))
     function = attribute.__func__ if is_decorated else getattr(owner, name, None)
     if function is None:
         return
@@ -225,8 +227,25 @@ def after_import(name: str, callback: Callable[[Any], object]) -> None:
         guarded(callback)(sys.modules[name])
         return
     _callbacks.setdefault(name, []).append(guarded(callback))
-    if _finder not in sys.meta_path:
-        sys.meta_path.insert(0, _finder)
+    _finder.install()
+
+
+def before_import(packages: Collection[str], callback: Callable[[], object]) -> None:
+    """Call a guarded callback once, before the script runs a module of any of these top-level packages.
+
+    It is in time to call `after_import` for that module. If one of them is already imported, it is called now.
+    """
+
+    @guarded
+    def prepare() -> None:
+        for package in packages:
+            _preparations.pop(package, None)
+        callback()
+
+    _preparations.update(dict.fromkeys(packages, prepare))
+    _finder.install()
+    if not sys.modules.keys().isdisjoint(packages):
+        prepare()
 
 
 class _Finder:
@@ -235,9 +254,14 @@ class _Finder:
     def __init__(self) -> None:
         self._searching: set[str] = set()
 
+    def install(self) -> None:
+        if self not in sys.meta_path:
+            sys.meta_path.insert(0, self)
+
     def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        is_awaited = name in _callbacks or name.partition(".")[0] in _preparations
         # Other import hooks also delegate to all finders, including this one.
-        if name not in _callbacks or name in self._searching:
+        if not is_awaited or name in self._searching:
             return None
         self._searching.add(name)
         try:
@@ -266,6 +290,12 @@ class _Loader:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_loader"), name)
+
+    def create_module(self, spec: ModuleSpec) -> Any:
+        # Python holds its global import lock in `find_spec`, and has put the module into sys.modules in `exec_module`.
+        if prepare := _preparations.get(spec.name.partition(".")[0]):
+            prepare()
+        return self._loader.create_module(spec)
 
     def exec_module(self, module: ModuleType) -> None:
         module.__loader__ = self._spec.loader = self._loader

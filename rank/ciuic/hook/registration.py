@@ -19,9 +19,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from ciuic import progress
 from ciuic.ipc import fault_injection, flight_recorder, launchers, processes
 from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.processes import Evidence, ProcessRecord, ProcessRole, Program, Worker
@@ -29,7 +28,6 @@ from ciuic.ipc.rank_env import PROGRESS_FILE
 from ciuic.system import procfs, ptrace
 
 from . import exits, shell_scripts
-from .activity import ActivitySampler
 from .launcher_support import (
     check_world_size,
     count_job_ranks,
@@ -41,6 +39,9 @@ from .launcher_support import (
     redirect_output,
 )
 from .patching import after_fork, guarded, log
+
+if TYPE_CHECKING:
+    from .activity import ActivitySampler
 
 SAMPLE_SECONDS = 1.0
 EXIT_TIMEOUT_SECONDS = 30.0
@@ -296,7 +297,11 @@ class Registration:
             Fact.NEEDS_RANK.record(self._directory)
 
     def _open_rank_files(self, environ: dict[str, str]) -> None:
+        from .activity import ActivitySampler
+
         if os.environ.get(PROGRESS_FILE) != environ[PROGRESS_FILE]:
+            from ciuic import progress
+
             os.environ.update(environ)
             progress.set_writer(None)
         ptrace.allow_tracing()

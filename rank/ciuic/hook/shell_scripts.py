@@ -11,7 +11,6 @@ import functools
 import os
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from typing import Any
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.ipc.files import read_file
 from ciuic.ipc.launchers import MPI_LAUNCHER
+from ciuic.protocol.lazy_dataclasses import dataclass, replace
 from ciuic.protocol.records import ShellEffect
 from ciuic.system import procfs
 
@@ -29,16 +29,17 @@ MAX_COMMANDS = 10_000
 _SHELLS = ("sh", "bash", "dash", "busybox", "zsh")
 _SCRIPT_DESCRIPTORS = (255, 10)
 """Bash and Dash keep their script open as these, also after `cd`."""
-_HERE_DOCUMENT = re.compile(r"""<<-?\s*['"]?(\w+)['"]?([^\n]*)\n.*?^\s*\1$""", re.DOTALL | re.MULTILINE)
-_FUNCTION = re.compile(r"(?:\bfunction +([\w-]+)(?: *\(\))?|\b([\w-]+) *\(\))\s*\{")
+# The expressions are compiled at their first use, because a process without a shell above it needs none.
+_HERE_DOCUMENT = r"""(?ms)<<-?\s*['"]?(\w+)['"]?([^\n]*)\n.*?^\s*\1$"""
+_FUNCTION = r"(?:\bfunction +([\w-]+)(?: *\(\))?|\b([\w-]+) *\(\))\s*\{"
 _WORD = r"""(?:\$\((?:[^()]|\([^()]*\))*\)|\\.|'[^']*'|"(?:[^"\\]|\\.)*"|[^\s;&|()<>'"\\])"""
-_TOKEN = re.compile(rf"#[^\n]*|(?:\d*[<>]+&?|&>+) *{_WORD}*|(?:\|[|&]?|&&)\s*|[;&\n()]|{_WORD}+")
-_IGNORED_TOKEN = re.compile(r"#|\d*[<>]|&>")
+_TOKEN = rf"#[^\n]*|(?:\d*[<>]+&?|&>+) *{_WORD}*|(?:\|[|&]?|&&)\s*|[;&\n()]|{_WORD}+"
+_IGNORED_TOKEN = r"#|\d*[<>]|&>"
 _BLOCK_ENDS = {"(": ")", "{": "}", "if": "fi", "case": "esac", "for": "done", "while": "done", "until": "done"}
 _LIST_ENDS = (";", "&", "\n", ")", "}", "fi", "esac", "done", "do", "else", "elif")
 _PREFIX = r"(\w+=\S* |(env|exec|time|nohup|timeout \S+|uv run|\S*python\S*|-u|-m) )*"
-_PYTHON = re.compile(_PREFIX + r"(\S*/)?python[\d.]* (?!-c|-V|--version|-m pip)|" + _PREFIX + r"\S+\.py($| )")
-_CHANGING_VALUE = re.compile(r"(\$\((?!\()|`)(?!\s*(dirname|basename|cd|pwd|nproc)\b)\s*\w+|\$\{?(S?RANDOM|EPOCH\w+)")
+_PYTHON = _PREFIX + r"(\S*/)?python[\d.]* (?!-c|-V|--version|-m pip)|" + _PREFIX + r"\S+\.py($| )"
+_CHANGING_VALUE = r"(\$\((?!\()|`)(?!\s*(dirname|basename|cd|pwd|nproc)\b)\s*\w+|\$\{?(S?RANDOM|EPOCH\w+)"
 
 
 @dataclass(frozen=True)
@@ -66,9 +67,9 @@ class _Command:
 
 def _parse_script(text: str) -> list[_Command]:
     """Return the simple commands of a script. A call of a function is replaced with the commands of that function."""
-    text = _HERE_DOCUMENT.sub(r"\2", text).replace("\\\n", "")
-    tokens = _TOKEN.findall(_FUNCTION.sub(r"function \1\2 {", text))
-    return _parse_block((token.strip() or token for token in tokens if not _IGNORED_TOKEN.match(token)), "", {})
+    text = re.sub(_HERE_DOCUMENT, r"\2", text).replace("\\\n", "")
+    tokens = re.findall(_TOKEN, re.sub(_FUNCTION, r"function \1\2 {", text))
+    return _parse_block((token.strip() or token for token in tokens if not re.match(_IGNORED_TOKEN, token)), "", {})
 
 
 def _parse_block(tokens: Iterator[str], end: str, functions: dict[str, list[_Command]]) -> list[_Command]:
@@ -274,7 +275,7 @@ def _list_commands() -> list[_Command]:
 
 
 def _is_launcher(command: str) -> bool:
-    launchers = "|".join([MPI_LAUNCHER, *frameworks.list_launch_commands()])
+    launchers = "|".join([MPI_LAUNCHER, *frameworks.LAUNCH_COMMANDS])
     return bool(re.match(rf"{_PREFIX}(\w+=|\S*/)?({launchers})($| (?!--help|--version))", command))
 
 
@@ -289,7 +290,7 @@ def has_several_programs() -> bool:
     count = 0
     for command in _list_commands():
         text = " ".join(command.words)
-        if _is_launcher(text) or _PYTHON.match(text) or (command.is_repeated and ".sh" in text):
+        if _is_launcher(text) or re.match(_PYTHON, text) or (command.is_repeated and ".sh" in text):
             count += 2 if command.is_repeated else 1
     return count > 1
 
@@ -297,6 +298,6 @@ def has_several_programs() -> bool:
 def find_changing_value() -> str | None:
     """Return the beginning of an expression, such as `$(date`, that a shell above this process would evaluate again."""
     for text in _list_scripts():
-        if match := _CHANGING_VALUE.search(re.sub(r"(?m)(^|\s)#.*", "", text)):
+        if match := re.search(_CHANGING_VALUE, re.sub(r"(?m)(^|\s)#.*", "", text)):
             return match[0]
     return None

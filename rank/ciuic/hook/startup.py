@@ -7,13 +7,15 @@ Lifecycle
 2. The process finds out what it is. A launcher, such as torchrun, is fitted to the job. A process with LOCAL_RANK, or
    one that joins a process group, registers as a worker. A child of a training process, such as a data loader, gets no
    hook. Workers that were started incorrectly are held before they train. Each process records how it ends.
-3. When the script imports a library that we know, the hook wraps the functions that show steps, phases and saves.
+3. When the script imports a library that we know, the hook imports `libraries`, and wraps the functions that show
+   steps, phases and saves.
 4. At its fork point, a worker becomes a parent, and a child continues as the worker. See `fork_point`.
 5. The wrappers write to the rank's progress record, until the script calls `ciuic.progress` itself.
 
 Invariants
 ----------
 - The hook never imports a library for the script. An earlier import could change which settings the library reads.
+- Every process waits for this module's imports, so what only some need is imported by the function that uses it.
 - A bug in the hook does not reach the script. `guarded` or `wrap` reports it, and the script continues unobserved.
 - The hook talks to the agent only through files (see `ipc.attempt_directory`), so the agent can still read them when a
   worker hangs or has been killed.
@@ -24,22 +26,19 @@ from __future__ import annotations
 import functools
 import os
 import re
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from ciuic import progress
-from ciuic.ipc import launchers, processes
-from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir
+from ciuic.ipc import launchers, processes, ray_cluster
+from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir, read_instruction
+from ciuic.ipc.fork_points import ForkPlan
+from ciuic.ipc.rank_env import DISABLED_ADAPTERS
 
-from . import activity, adapters, exits, frameworks, launcher_support, ray_support, registration, trackers
-from .checkpoints import checkpoints
-from .divergence import divergence
-from .forks import fork_point
-from .group_timeouts import TimeoutObserver
-from .heartbeats import heartbeats
-from .installer import installer
-from .patching import after_import, before_call, guarded, wrap
+from . import exits, frameworks, launcher_support, registration
+from .entry_points import find_entry_points
+from .patching import after_import, before_call, before_import, guarded, wrap
 from .pending_files import pending_files
 
 
@@ -77,7 +76,7 @@ def find_launcher(arguments: Sequence[str]) -> str | None:
     """Return the launcher that an interpreter with these command-line arguments runs, or None."""
     if arguments and arguments[-1] in ("--help", "--version"):
         return None
-    return frameworks.find_launcher(find_program(arguments) or "")
+    return frameworks.LAUNCHERS.get(find_program(arguments) or "")
 
 
 def _watch_launcher(module_name: str, function: str, launcher: str) -> None:
@@ -90,12 +89,15 @@ def _watch_launcher(module_name: str, function: str, launcher: str) -> None:
 
 
 def _watch_process_group(c10d: Any) -> None:
+    from .group_timeouts import TimeoutObserver
+
     def register(group: Any) -> None:
         if group is not None:
             registration.get().join(group.rank(), group.size())
 
     # Unlike init_process_group, this function is not imported under other names before it can be wrapped.
     before_call(c10d, "_update_default_pg", register)
+    TimeoutObserver(c10d)
 
 
 def _watch_rendezvous(module: Any) -> None:
@@ -105,16 +107,32 @@ def _watch_rendezvous(module: Any) -> None:
     before_call(module, "_create_c10d_store", check)
 
 
-def _watch_progress_api() -> None:
+def _watch_progress_api(progress: Any) -> None:
     for function in ("step", "restored"):
         before_call(
             progress, function, lambda *_args, **_kwargs: registration.get().advance(processes.Evidence.TRAINING)
         )
     wrap(progress, "step", _report_step)
-    before_call(progress, "restored", checkpoints.resume.check_restored_step)
+    before_call(progress, "restored", _check_restored_step)
+
+
+def _check_restored_step(completed: int) -> None:
+    from .checkpoints import checkpoints
+
+    checkpoints.resume.check_restored_step(completed)
+
+
+def _refresh_heartbeat() -> None:
+    from .heartbeats import heartbeats
+
+    heartbeats.refresh()
 
 
 def _report_step(original: Callable[..., Any], /, *args: Any, **metrics: Any) -> None:
+    from ciuic import progress
+
+    from .divergence import divergence
+
     original(*args, **metrics)
     if writer := progress.get_writer():
         record = writer.current
@@ -127,7 +145,7 @@ def _register_command_line(process: registration.Registration) -> None:
     arguments = os.fsdecode(Path("/proc/self/cmdline").read_bytes()).split("\0")[1:-1]
     program = find_program(arguments)
     launcher = find_launcher(arguments)
-    if (launcher or frameworks.is_front_end(program)) and "LOCAL_RANK" not in os.environ:
+    if (launcher or program in frameworks.FRONT_ENDS) and "LOCAL_RANK" not in os.environ:
         launcher_support.remove_node_position()
     if launcher:
         process.register_launcher(launcher)
@@ -141,18 +159,12 @@ def _install(directory: Path) -> None:
     mpi_variables = launchers.translate_mpi_variables(os.environ)
     if "LOCAL_RANK" not in os.environ and not launcher_support.is_attached():
         os.environ.update(mpi_variables)
-    is_in_ray = ray_support.is_member()
-    registration.initialize(directory, ray_support.Member if is_in_ray else registration.Registration)
+    if ray_cluster.MEMBER_ENV in os.environ:
+        _install_in_ray(directory)
+        return
+    registration.initialize(directory, registration.Registration)
     process = registration.get()
     if process.has_training_ancestor():
-        return
-
-    if is_in_ray:
-        # A launcher in an actor starts that actor's workers, not the job's. Ray also decides how many actors share a
-        # GPU.
-        if not ray_support.is_below_node():
-            _register_command_line(process)
-        _watch_libraries(is_in_ray=True)
         return
 
     earlier_workers = processes.read_workers(directory)
@@ -161,10 +173,23 @@ def _install(directory: Path) -> None:
     _register_command_line(process)
     launcher_support.install(directory)
     _watch_libraries(is_in_ray=False)
-    if not mpi_variables:
+    may_fork = process.local_rank is not None and read_instruction(directory, ForkPlan) is not None
+    if not mpi_variables and (may_fork or launcher_support.is_warming_up()):
+        from .forks import fork_point
+
         previous = earlier_workers.get(process.local_rank or 0)
         is_first_stage = previous is None or previous.worker.evidence is processes.Evidence.STARTED
         fork_point.install(directory, _register_forked_worker, is_first_stage=is_first_stage)
+
+
+def _install_in_ray(directory: Path) -> None:
+    from . import ray_support
+
+    registration.initialize(directory, ray_support.Member)
+    # A launcher in an actor starts that actor's workers, not the job's. Ray also decides how many actors share a GPU.
+    if not ray_support.is_below_node():
+        _register_command_line(registration.get())
+    _watch_libraries(is_in_ray=True)
 
 
 def _watch_libraries(*, is_in_ray: bool) -> None:
@@ -172,22 +197,29 @@ def _watch_libraries(*, is_in_ray: bool) -> None:
     _watch_launcher("torch.distributed.launcher.api", "launch_agent", "torchrun")
     _watch_launcher("accelerate.commands.launch", "_validate_launch_command", "accelerate launch")
     after_import("torch.distributed.distributed_c10d", _watch_process_group)
-    after_import("torch.distributed.distributed_c10d", TimeoutObserver)
     after_import("torch.distributed.rendezvous", _watch_rendezvous)
     after_import("torch.multiprocessing.spawn", lambda module: wrap(module, "_wrap", exits.run_spawned_worker))
-    _watch_progress_api()
-    activity.install()
-    pending_files.install(heartbeats.refresh)
-    ray_support.install()
-    installer.install(adapters.ADAPTERS)
-    trackers.install(has_stable_rank=not is_in_ray)
+    after_import("ciuic.progress", _watch_progress_api)
+    pending_files.install(_refresh_heartbeat)
+    entry_points = find_entry_points()
+
+    def install_libraries() -> None:
+        from . import libraries
+
+        libraries.install(entry_points, is_in_ray=is_in_ray)
+
+    if os.environ.get(DISABLED_ADAPTERS):  # The status names these, whatever the program imports.
+        install_libraries()
+    else:
+        before_import([*frameworks.PACKAGES, *(name.partition(".")[0] for name in entry_points)], install_libraries)
 
 
 @guarded
 def _register_forked_worker(directory: Path, local_rank: int) -> None:
     """Register a worker that a parent has just forked, as if it were a new process in the attempt of `directory`."""
     registration.restart(directory)
-    installer.publish()
+    if module := sys.modules.get("ciuic.hook.installer"):
+        module.installer.publish()
     # The script may have changed the variable after it had selected its device.
     value = os.environ.pop("LOCAL_RANK", None)
     os.environ["LOCAL_RANK"] = str(local_rank)

@@ -14,8 +14,9 @@ from __future__ import annotations
 import enum
 import os
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from ciuic.protocol.lazy_dataclasses import dataclass
 
 from .files import Value, clean_text, read_json, write_json
 
@@ -23,6 +24,8 @@ ATTEMPT_DIR = "CIUIC_ATTEMPT_DIR"
 """This variable names the attempt's directory. The startup hook does nothing without it."""
 SITE_DIR = Path(__file__).parent.parent / "hook" / "site"
 """With this directory on PYTHONPATH, Python runs the startup hook."""
+BYTECODE_DIR = "CIUIC_BYTECODE_DIR"
+"""This variable names a directory for the hook's bytecode, for a Python that finds none beside the source."""
 MAX_FACT_CHARACTERS = 64
 
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
 
+from ciuic.protocol.lazy_dataclasses import dataclass, field
 from ciuic.protocol.records import AutomaticResume, Finding, StateVerdict
 
 STATE_PREFIX = ".ciuic"
@@ -23,7 +23,7 @@ MAX_DIGESTS = 32
 MAX_DIGEST_CHARACTERS = 400_000
 """Each pod reads all digests of a checkpoint, so a large job records them for evenly spaced ranks only."""
 
-_TIMESTAMP = re.compile(
+_TIMESTAMP = (
     r"(?<!\d)(1\d{9}(\.\d+)?|(v\d+-)?20\d\d[-_./]?[01]\d[-_./]?[0-3]\d([-_T /.]?\d\d([-_:.]?\d\d){1,2})?)(?!\d)"
 )
 """Matches a Unix time, or a date with an optional time and a run counter before it."""
@@ -283,4 +283,4 @@ def find_loaded_steps(loaded: Iterable[str], saved_steps: Mapping[str, int]) -> 
 def mask_timestamps(path: str) -> str:
     """Replace the timestamps in a path, because a script that names its directory after the time gets a new one each
     start."""
-    return _TIMESTAMP.sub("#", path)
+    return re.sub(_TIMESTAMP, "#", path)

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from ciuic.protocol.lazy_dataclasses import dataclass
 
 from .files import read_file, read_json, write_json
 

@@ -11,7 +11,6 @@ import ctypes
 import gc
 import os
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -21,7 +20,6 @@ from pathlib import Path
 from typing import Any
 
 from ciuic.protocol.chaos import Chaos
-from ciuic.system import cgroup_memory
 
 ENV = "CIUIC_CHAOS_FILE"
 SIGNAL = int(signal.SIGRTMAX) - 5
@@ -75,6 +73,8 @@ def install_handler(environ: Mapping[str, str]) -> None:
 
 def inject_fault(file: Path, fault: Chaos) -> int:
     """Inject a fault into the rank that a PID file identifies, and return the PID. Raises InjectionError on failure."""
+    from ciuic.system import cgroup_memory  # The startup hook imports this module in every process.
+
     if fault is Chaos.MEMORY and cgroup_memory.read_memory_stats().limit_bytes is None:
         raise InjectionError("its whole node would run out of memory; set limits.memory of the trainer container")
     try:
@@ -147,6 +147,8 @@ def _block_on_read() -> None:
 
 
 def _throttle() -> None:
+    import subprocess
+
     subprocess.Popen([sys.executable, "-SEc", THROTTLE_SCRIPT, str(os.getpid())])
 
 

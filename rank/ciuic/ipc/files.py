@@ -14,7 +14,6 @@ Invariants
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import json
 import os
@@ -87,7 +86,7 @@ def _decode(value: Any, kind: Any) -> Any:
         return clean_text(value)
     if kind in (int, float) and not abs(value) < MAX_NUMBER:
         raise ValueError("the number is out of range")
-    if not hasattr(kind, "__dataclass_fields__"):
+    if "__dataclass_fields__" not in vars(kind):  # Reading it would complete a lazy dataclass.
         return kind(value)
     fields = {}
     for name, field_kind in _resolve_annotations(kind).items():
@@ -101,4 +100,4 @@ def _decode(value: Any, kind: Any) -> Any:
 def _resolve_annotations(kind: Any) -> dict[str, Any]:
     """Return the type of each field without `| None`, which `typing.get_type_hints` cannot evaluate in Python 3.9."""
     names = vars(sys.modules[kind.__module__])
-    return {field.name: eval(str(field.type).removesuffix(" | None"), names) for field in dataclasses.fields(kind)}
+    return {name: eval(str(text).removesuffix(" | None"), names) for name, text in kind.__annotations__.items()}

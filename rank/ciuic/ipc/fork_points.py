@@ -10,9 +10,9 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
+from ciuic.protocol.lazy_dataclasses import dataclass
 from ciuic.protocol.variables import RESUME_ENV, RESUME_STEP_ENV
 
 from . import fault_injection, flight_recorder, processes, rank_env

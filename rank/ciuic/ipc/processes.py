@@ -18,10 +18,10 @@ import threading
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from ciuic.protocol.lazy_dataclasses import dataclass, field, replace
 from ciuic.protocol.records import AdapterState, AdapterUse, Divergence, ShellEffect, merge_adapter_uses
 
 from .attempt_directory import read_instruction, write_instruction

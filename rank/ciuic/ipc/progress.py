@@ -19,11 +19,11 @@ import time
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ciuic.protocol.lazy_dataclasses import dataclass, replace
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES
 from ciuic.protocol.phases import Phase
 

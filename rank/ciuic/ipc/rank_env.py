@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
+from ciuic.protocol.lazy_dataclasses import dataclass
 from ciuic.protocol.records import CheckpointId, Skip
 
 ATTEMPT = "CIUIC_ATTEMPT"
@@ -113,6 +113,8 @@ class RankEnv:
         return self.elastic_world_sizes[1] if self.elastic_world_sizes else self.world_size
 
     def to_environ(self) -> dict[str, str]:
+        from dataclasses import asdict  # The startup hook imports this module in every process.
+
         return {
             "RANK": str(self.rank),
             "WORLD_SIZE": str(self.world_size),
@@ -141,10 +143,10 @@ class RankEnv:
     def from_environ(cls, environ: Mapping[str, str]) -> RankEnv:
         """Read what `to_environ` has written, also in another release with the same `TRAINER_FORMAT`."""
         written = json.loads(environ[RANK_ENV])
-        values = {field.name: written[field.name] for field in fields(cls) if field.name in written}
-        for field in fields(cls):
-            if str(field.type).startswith("Path") and values.get(field.name) is not None:
-                values[field.name] = Path(values[field.name])
+        values = {name: written[name] for name in cls.__annotations__ if name in written}
+        for name, annotation in cls.__annotations__.items():
+            if annotation.startswith("Path") and values.get(name) is not None:
+                values[name] = Path(values[name])
         values["skips"] = tuple(Skip(**skip) for skip in values["skips"])
         if values["restore"] is not None:
             values["restore"] = CheckpointId(**values["restore"])

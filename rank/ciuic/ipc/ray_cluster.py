@@ -7,8 +7,9 @@ progress file of its own.
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
 from pathlib import Path
+
+from ciuic.protocol.lazy_dataclasses import dataclass
 
 MEMBER_ENV = "CIUIC_IN_RAY"
 """This variable is set in every process that belongs to the job's Ray cluster and is therefore not a rank."""

@@ -5,8 +5,7 @@ Steps are the job's steps. `hook/saves/save_requests.py` describes the protocol.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
+from ciuic.protocol.lazy_dataclasses import dataclass
 from ciuic.protocol.records import Finding, StopSave
 
 from .checkpoint_directory import Digest

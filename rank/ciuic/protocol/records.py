@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+
+from ciuic.protocol.lazy_dataclasses import dataclass, replace
 
 STOPPED_EXIT_CODE = 75
 """A rank exits with this code after it receives SIGTERM and writes a final checkpoint."""

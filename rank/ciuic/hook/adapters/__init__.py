@@ -1,4 +1,4 @@
-"""One adapter per training framework. It also declares the names of the framework's packages and commands.
+"""One adapter per training framework. The names of its packages and commands are in `frameworks`.
 
 An adapter wraps the functions that it finds in the script's version of the framework, from its oldest version on,
 because people run forks. It reports steps to `heartbeats`, and stages, saves and loads to `checkpoints`. If a function

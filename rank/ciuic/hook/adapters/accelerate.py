@@ -149,6 +149,4 @@ ADAPTER = BuiltInAdapter(
     private_files=r"(^|/)(random_states_\d+\.pkl|(pytorch_model_fsdp(_\d+)?|optimizer_\d+)_rank\d+\.bin)$",
     group_timeouts={"accelerate": _read_default_timeout},
     trusted_packages=("accelerate",),
-    launchers=dict.fromkeys(("accelerate-launch", "accelerate.commands.launch"), "accelerate launch"),
-    launch_commands="accelerate[ -]launch",
 )

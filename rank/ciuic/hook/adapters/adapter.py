@@ -38,7 +38,7 @@ class Adapter:
 
 @dataclass(frozen=True)
 class BuiltInAdapter(Adapter):
-    """An adapter with rules about files and commands, which are needed where its framework is never imported.
+    """An adapter with rules about files, which are needed where its framework is never imported.
 
     The agent applies the rules about files itself, even if the adapter or the hook is disabled.
     """
@@ -53,9 +53,3 @@ class BuiltInAdapter(Adapter):
     """A regular expression for paths that only some ranks read, with `torch.load`. See `remote_files`."""
     pointer_files: str | None = None
     """A regular expression for paths that only name the newest checkpoint. They follow the restored one."""
-    launchers: Mapping[str, str] = field(default_factory=dict)
-    """The launcher to which each Python program or module belongs."""
-    front_ends: tuple[str, ...] = ()
-    """The programs that start a launcher, but would first join the process group if they saw RANK and WORLD_SIZE."""
-    launch_commands: str | None = None
-    """A regular expression for the first words of the commands in a shell script that start workers."""

@@ -202,6 +202,4 @@ ADAPTER = BuiltInAdapter(
     pointer_files=rf"(^|/){POINTER_FILE}(_universal)?$",
     group_timeouts={"deepspeed": _read_default_timeout},
     trusted_packages=("deepspeed",),
-    launchers=dict.fromkeys(("deepspeed", "deepspeed.launcher.runner", "deepspeed.launcher.launch"), "deepspeed"),
-    launch_commands="deepspeed(?= )",
 )

@@ -804,6 +804,4 @@ ADAPTER = BuiltInAdapter(
     on_demand_files=rf"(^|/)checkpoint-\d+/{re.escape(FSDP_OPTIMIZER_FILE)}$",
     group_timeouts={"transformers": timedelta(minutes=30)},
     trusted_packages=("transformers", "datasets", "peft", "trl", "sentence_transformers", "swift", "llamafactory"),
-    front_ends=("trl", "swift", "llamafactory-cli", "axolotl"),
-    launch_commands="(llamafactory-cli|axolotl) train|(trl|swift) (sft|pt|rlhf|dpo|grpo|kto)",
 )

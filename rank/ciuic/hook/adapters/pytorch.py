@@ -224,6 +224,4 @@ ADAPTER = BuiltInAdapter(
     },
     OLDEST_VERSIONS,
     trusted_packages=("torch", "torchao", "torchdata", "torchmetrics", "bitsandbytes", "apex"),
-    launchers=dict.fromkeys(("torchrun", "torch.distributed.run", "torch.distributed.launch"), "torchrun"),
-    launch_commands=r"torchrun|torch\.distributed\.(run|launch)",
 )

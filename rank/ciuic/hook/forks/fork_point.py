@@ -29,7 +29,6 @@ import ctypes
 import functools
 import gc
 import importlib
-import inspect
 import io
 import os
 import posix
@@ -55,6 +54,8 @@ from ..launcher_support import hold_worker, is_warming_up
 from ..patching import after_import, before_call, log, run_fork_callbacks
 from . import forking, imports, statements
 
+CO_OPTIMIZED = 1
+"""The flag of a function's code. `inspect` has it too, but is slow to import."""
 SCRIPT_SUFFIXES = (".sh", ".bash", ".py", ".yaml", ".yml", ".toml")
 STORE_WAIT_SECONDS = 300.0
 """Rank 0 may be in a new pod, which is still importing or restoring."""
@@ -187,7 +188,7 @@ class _ForkPoint:
         return self._trace if self._is_watching else None
 
     def _is_computing(self, frame: FrameType) -> bool:
-        is_function = bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
+        is_function = bool(frame.f_code.co_flags & CO_OPTIMIZED)
         return is_function or frame.f_lineno in self._computing_lines(frame.f_code.co_filename)
 
     def _load_untraced(self, _name: str, load: Callable[[], Any]) -> Any:

@@ -3,10 +3,31 @@
 Every Python program of the command imports this file, so its syntax must be valid in any Python version.
 """
 
-# ruff: noqa: PTH100, PTH118, PTH120
+# ruff: noqa: PTH100, PTH110, PTH118, PTH120
 
 import os
 import sys
+
+
+def _keep_bytecode(package, cache):  # type: (str, str) -> None
+    """Compile the hook once for each pod. Its volume is read-only, and has bytecode only for the agent's Python."""
+    from importlib import machinery
+
+    class Loader(machinery.SourceFileLoader):
+        def get_code(self, fullname):  # type: ignore[no-untyped-def]
+            settings = sys.pycache_prefix, sys.dont_write_bytecode
+            sys.pycache_prefix, sys.dont_write_bytecode = cache, False
+            try:
+                return machinery.SourceFileLoader.get_code(self, fullname)
+            finally:
+                sys.pycache_prefix, sys.dont_write_bytecode = settings
+
+    def create_finder(path):  # type: (str) -> machinery.FileFinder
+        if not (path + os.sep).startswith(package + os.sep):
+            raise ImportError("this directory does not belong to the hook")
+        return machinery.FileFinder(path, (Loader, [".py"]))
+
+    sys.path_hooks.insert(0, create_finder)
 
 
 def _install_hook(directory):  # type: (str) -> None
@@ -19,6 +40,8 @@ def _install_hook(directory):  # type: (str) -> None
         if "ciuic" not in sys.modules and spec and spec.loader:
             sys.modules["ciuic"] = util.module_from_spec(spec)
             spec.loader.exec_module(sys.modules["ciuic"])
+            if "CIUIC_BYTECODE_DIR" in os.environ and not os.path.exists(spec.cached or ""):
+                _keep_bytecode(os.path.join(root, "ciuic"), os.environ["CIUIC_BYTECODE_DIR"])
         from ciuic.hook import startup
 
         startup.install()

@@ -4,7 +4,6 @@ import subprocess
 
 import pytest
 
-import ciuic.hook.adapters  # noqa: F401 - the adapters declare their frameworks
 from ciuic.hook import shell_scripts
 from ciuic.protocol.records import ShellEffect
 

@@ -197,5 +197,4 @@ ADAPTER = BuiltInAdapter(
     {"swift.megatron.utils.megatron_lm_utils": attach_asynchronous_saves, _TRAINERS: _attach_trainer},
     {"ms-swift": "4.0"},
     framework=NAME,
-    launch_commands="megatron (sft|pt|rlhf|dpo|grpo|kto)",
 )
