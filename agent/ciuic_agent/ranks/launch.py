@@ -310,7 +310,7 @@ class Launcher:
         if directory.is_symlink():
             directory.unlink()
         shutil.rmtree(directory, ignore_errors=True)
-        variables = {fork_points.WARM_UP_ENV: "1"}
+        variables = {launchers.WARM_UP_ENV: "1"}
         if self._config.checkpoint_directory is not None:
             variables[DIRECTORY_ENV] = self._config.checkpoint_directory
         return self.prepare_ranks(placeholder, variables)

@@ -14,7 +14,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from ciuic.ipc import fork_points, launchers, processes, rank_env
+from ciuic.ipc import launchers, processes, rank_env
 from ciuic.ipc.attempt_directory import Fact, RankVariables, read_instruction
 from ciuic.ipc.exits import record_child_exit
 from ciuic.ipc.launchers import Topology
@@ -60,7 +60,7 @@ def is_attached() -> bool:
 
 def is_warming_up() -> bool:
     """Return whether this process belongs to a command that runs before its attempt, and is not a forked worker yet."""
-    return fork_points.WARM_UP_ENV in os.environ
+    return launchers.WARM_UP_ENV in os.environ
 
 
 def place_worker() -> None:

@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ciuic.ipc import fault_injection, flight_recorder, launchers, processes
+from ciuic.ipc import flight_recorder, launchers, processes
 from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.processes import Evidence, ProcessRecord, ProcessRole, Program, Worker
 from ciuic.ipc.rank_env import PROGRESS_FILE
@@ -48,7 +48,7 @@ EXIT_TIMEOUT_SECONDS = 30.0
 """After an uncaught exception, other threads and exit handlers have this long to finish."""
 MAX_THREAD_NAMES = 8
 SPAWN_LAUNCHER = "multiprocessing"
-_NEEDS_RANK = re.compile(r"local_rank|GROUP_RANK|TORCHELASTIC_|mpi_discovery", re.IGNORECASE)
+_NEEDS_RANK = r"(?i)local_rank|GROUP_RANK|TORCHELASTIC_|mpi_discovery"
 """Matches the traceback of a program that lacks a worker's variables. Without them, some libraries try MPI."""
 _DEBUGGER_WAITS = frozenset({("pdb", "interaction"), ("bdb", "trace_dispatch"), ("pydevd", "do_wait_suspend")})
 
@@ -127,9 +127,10 @@ class Registration:
         return self._has_ancestor_with(Evidence.TRAINING)
 
     def _has_ancestor_with(self, evidence: Evidence) -> bool:
-        workers = processes.read_workers(self._directory).values()
-        pids = {record.pid for record in workers if record.worker.evidence >= evidence}
-        return bool(pids) and not pids.isdisjoint(procfs.list_ancestors(self._pid))
+        ancestors = [processes.read_record(self._directory, pid) for pid in procfs.list_ancestors(self._pid)]
+        pids = {record.pid for record in ancestors if record.worker.evidence >= evidence}
+        # Most processes have no such ancestor, and need not read the records of all others.
+        return bool(pids) and any(record.pid in pids for record in processes.read_workers(self._directory).values())
 
     def register_program(self, is_tool: bool) -> None:
         """Record a Python program that is neither a launcher nor a child from `multiprocessing`."""
@@ -293,10 +294,14 @@ class Registration:
 
     @guarded
     def _request_rank_after_crash(self) -> None:
-        if self._pid == os.getpid() and self._worker is None and _NEEDS_RANK.search(exits.format_uncaught_exception()):
+        if self._pid != os.getpid() or self._worker is not None:
+            return
+        if (traceback := exits.format_uncaught_exception()) and re.search(_NEEDS_RANK, traceback):
             Fact.NEEDS_RANK.record(self._directory)
 
     def _open_rank_files(self, environ: dict[str, str]) -> None:
+        from ciuic.ipc import fault_injection
+
         from .activity import ActivitySampler
 
         if os.environ.get(PROGRESS_FILE) != environ[PROGRESS_FILE]:

@@ -33,7 +33,6 @@ from typing import Any
 
 from ciuic.ipc import launchers, processes, ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir, read_instruction
-from ciuic.ipc.fork_points import ForkPlan
 from ciuic.ipc.rank_env import DISABLED_ADAPTERS
 
 from . import exits, frameworks, launcher_support, registration
@@ -167,19 +166,26 @@ def _install(directory: Path) -> None:
     if process.has_training_ancestor():
         return
 
-    earlier_workers = processes.read_workers(directory)
+    earlier_workers = processes.read_workers(directory) if "LOCAL_RANK" in os.environ else {}
     if mpi_variables:
         process.register_mpi_process()
     _register_command_line(process)
     launcher_support.install(directory)
     _watch_libraries(is_in_ray=False)
-    may_fork = process.local_rank is not None and read_instruction(directory, ForkPlan) is not None
-    if not mpi_variables and (may_fork or launcher_support.is_warming_up()):
+    if not mpi_variables and (launcher_support.is_warming_up() or _has_fork_plan(directory)):
         from .forks import fork_point
 
         previous = earlier_workers.get(process.local_rank or 0)
         is_first_stage = previous is None or previous.worker.evidence is processes.Evidence.STARTED
         fork_point.install(directory, _register_forked_worker, is_first_stage=is_first_stage)
+
+
+def _has_fork_plan(directory: Path) -> bool:
+    if registration.get().local_rank is None:
+        return False
+    from ciuic.ipc.fork_points import ForkPlan
+
+    return read_instruction(directory, ForkPlan) is not None
 
 
 def _install_in_ray(directory: Path) -> None:

@@ -73,7 +73,7 @@ def install_handler(environ: Mapping[str, str]) -> None:
 
 def inject_fault(file: Path, fault: Chaos) -> int:
     """Inject a fault into the rank that a PID file identifies, and return the PID. Raises InjectionError on failure."""
-    from ciuic.system import cgroup_memory  # The startup hook imports this module in every process.
+    from ciuic.system import cgroup_memory  # The startup hook imports this module in every worker.
 
     if fault is Chaos.MEMORY and cgroup_memory.read_memory_stats().limit_bytes is None:
         raise InjectionError("its whole node would run out of memory; set limits.memory of the trainer container")

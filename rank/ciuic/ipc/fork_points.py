@@ -21,9 +21,6 @@ STANDBY_ENV = "CIUIC_STANDBY_DIR"
 """If the built-in trainer finds a parent directory in this variable, it becomes the parent of all ranks of the pod."""
 STANDBY = "standby"
 """The name of that parent's files. Any other parent's files are named after its local rank."""
-WARM_UP_ENV = "CIUIC_WARM_UP"
-"""With this variable, a custom command runs before its attempt. No worker may pass its fork point without a
-`Request`."""
 PROCESS_NAME = "fork-parent"
 WAKE_SIGNAL = signal.SIGIO
 MAX_MESSAGE_BYTES = 1 << 20

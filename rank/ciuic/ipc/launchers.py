@@ -15,6 +15,9 @@ OUTPUT_INODE = "CIUIC_OUTPUT_INODE"
 """This variable identifies the pipe from which the agent reads the output of a command that runs once per pod."""
 ATTACHED = "CIUIC_ATTACHED"
 """This variable is set if a local command runs as its user has typed it. The hook then changes no launch."""
+WARM_UP_ENV = "CIUIC_WARM_UP"
+"""With this variable, a custom command runs before its attempt. No worker may pass its fork point without a
+`fork_points.Request`."""
 MPI_LAUNCHER = "mpirun"
 _MPI_VARIABLES = (("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"), ("PMI_RANK", "PMI_SIZE"))
 """The rank and the world size, as Open MPI and MPICH name them."""

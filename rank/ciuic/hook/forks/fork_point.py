@@ -42,7 +42,7 @@ from pathlib import Path
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 
-from ciuic.ipc import fault_injection, flight_recorder, fork_points, processes
+from ciuic.ipc import fault_injection, flight_recorder, fork_points, launchers, processes
 from ciuic.ipc.attempt_directory import read_instruction
 from ciuic.ipc.files import read_file, write_json
 from ciuic.ipc.fork_points import ForkPlan, Request
@@ -380,7 +380,7 @@ class _ForkPoint:
         """Move the fork point behind the imports that the first worker has recorded. Returns in each worker."""
         names = os.fsdecode(read_file(self._imports_file)).split()
         self._imports_file.unlink(missing_ok=True)
-        os.environ.pop(fork_points.WARM_UP_ENV, None)  # The programs that these imports start belong to an attempt.
+        os.environ.pop(launchers.WARM_UP_ENV, None)  # The programs that these imports start belong to an attempt.
         self._install_guards()
         with suppress(Exception):  # The program's own import raises it again.
             for name in names:
