@@ -3,6 +3,7 @@
 It starts the trainer's parent first, so that its slow imports overlap with the agent's own.
 """
 
+import importlib
 import os
 import resource
 import sys
@@ -70,6 +71,21 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
         standby = Standby(launcher, survivors)
         standby.start()
     return AgentSetup(config, environ, launcher, survivors, standby)
+
+
+def import_aiohttp() -> None:
+    """Import aiohttp without the public CA certificates, which it would parse twice while the ranks wait.
+
+    The agent uses it only for the operator and for its peers, and gives it their certificates.
+    """
+    original = os.environ.get("SSL_CERT_FILE")
+    os.environ["SSL_CERT_FILE"] = os.devnull
+    try:
+        importlib.import_module("aiohttp")
+    finally:
+        del os.environ["SSL_CERT_FILE"]
+        if original is not None:
+            os.environ["SSL_CERT_FILE"] = original
 
 
 def hide_unassigned_gpus(environ: Mapping[str, str], device_count: int) -> Mapping[str, str]:
