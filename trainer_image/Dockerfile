@@ -21,7 +21,8 @@ FROM scratch AS lock-cuda13
 COPY requirements/trainer.txt /requirements.txt
 
 FROM scratch AS lock-cudanone
-COPY requirements/demo.txt requirements/conda/demo.lock /
+COPY requirements/demo.txt /requirements.txt
+COPY requirements/conda/demo.lock /
 
 FROM lock-cuda${CUDA} AS lock
 
@@ -36,7 +37,6 @@ RUN dpkg -s ${PACKAGES} >/dev/null 2>&1 || { \
 ARG UV=uv==0.13.9
 
 FROM system AS libraries-cudanone
-ARG DEEPSPEED_OPS=0
 ARG CONDA_CHANNEL
 ARG RATTLER
 RUN --mount=type=bind,from=lock,target=/run/build/lock \
@@ -50,10 +50,9 @@ RUN --mount=type=bind,from=lock,target=/run/build/lock \
     python3 -m venv /tmp/uv; \
     /tmp/uv/bin/pip install --quiet --no-cache-dir --find-links /run/build/wheels "${UV}" "${RATTLER}"; \
     HOME=/tmp /tmp/uv/bin/python /run/build/install_cpu_torch.py /run/build/lock/demo.lock "${CONDA_CHANNEL}" /opt/ciuic/venv; \
+    awk '/^[a-z0-9]/ { keep = !/^deepspeed==/ } keep' /run/build/lock/requirements.txt > /tmp/without-deepspeed.txt; \
     /tmp/uv/bin/uv pip install --python /opt/ciuic/venv/bin/python --no-cache --no-deps --require-hashes \
-      --find-links /run/build/wheels --requirements /run/build/lock/demo.txt; \
-    # This compiles the modules that a job imports, which are a small part of all.
-    HOME=/tmp DS_ACCELERATOR=cpu /opt/ciuic/venv/bin/python -c "import boto3, deepspeed, peft; from transformers import Trainer"; \
+      --find-links /run/build/wheels --requirements /tmp/without-deepspeed.txt; \
     find /tmp -mindepth 1 -delete
 
 FROM system AS libraries-cuda13
@@ -72,10 +71,12 @@ RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requir
       --compile-bytecode --find-links /run/build/wheels --requirements /tmp/without-deepspeed.txt; \
     rm -rf /tmp/*
 
-# Build DeepSpeed against the installed torch, and precompile the shared-memory all-reduce and CPU Adam ops so that jobs
-# do not compile them at startup. These baselines replace -march=native, which would tie the image to the build machine's
-# CPU. The built-in trainer uses neither op, so the local cluster saves several minutes with DEEPSPEED_OPS=0.
-ARG DEEPSPEED_OPS=1
+# Only the lock file differs.
+FROM libraries-cuda13 AS libraries-cuda12
+
+# Build DeepSpeed against the installed torch, with the CPU ops that scripts would otherwise compile in every pod.
+# These baselines replace -march=native, which would tie the image to the build machine's CPU.
+FROM libraries-cuda${CUDA} AS dependencies
 ARG MARCH_X86_64
 ARG MARCH_AARCH64
 RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requirements.txt \
@@ -90,26 +91,22 @@ RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requir
     /tmp/uv/bin/pip install --quiet --no-cache-dir --find-links /run/build/wheels "${UV}"; \
     mkdir /tmp/compiler; \
     for name in c++ g++ gcc; do install -m 755 /run/build/baseline-c++ /tmp/compiler/$name; done; \
-    printf '[build_ext]\nparallel = 4\n' > /tmp/setup.cfg; \
-    export PATH=/tmp/compiler:/opt/ciuic/venv/bin:$PATH MARCH_X86_64 MARCH_AARCH64 DIST_EXTRA_CONFIG=/tmp/setup.cfg; \
-    export DS_ACCELERATOR=cpu DS_BUILD_SHM_COMM=${DEEPSPEED_OPS} DS_BUILD_CPU_ADAM=${DEEPSPEED_OPS}; \
+    export PATH=/tmp/compiler:/opt/ciuic/venv/bin:$PATH MARCH_X86_64 MARCH_AARCH64 DS_ENABLE_NINJA=1; \
+    export DS_ACCELERATOR=cpu DS_BUILD_SHM_COMM=1 DS_BUILD_CPU_ADAM=1 DS_BUILD_FUSED_ADAM=1; \
     /tmp/uv/bin/uv pip install --python /opt/ciuic/venv/bin/python --no-cache --no-deps --require-hashes \
-      --compile-bytecode --find-links /run/build/wheels --no-build-isolation --requirements /run/build/requirements.txt; \
+      --find-links /run/build/wheels --no-build-isolation --requirements /run/build/requirements.txt; \
+    python -m compileall -q /opt/ciuic/venv/lib/python3.??/site-packages/deepspeed; \
     rm -rf /tmp/*
-
-# Only the lock file differs.
-FROM libraries-cuda13 AS libraries-cuda12
-
-FROM libraries-cuda${CUDA} AS dependencies
+# Load the ops, so that a broken one fails the build instead of a training job. The imports also write the missing
+# bytecode of the modules that a job uses.
+RUN HOME=/tmp DS_ACCELERATOR=cpu /opt/ciuic/venv/bin/python -c "import boto3, peft; from transformers import Trainer; \
+from deepspeed.ops.adam import cpu_adam_op, fused_adam_op; from deepspeed.ops.comm import deepspeed_shm_comm_op" \
+    && find /tmp -mindepth 1 -delete
 ENV PATH=/opt/ciuic/venv/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \
     LD_LIBRARY_PATH=/usr/local/nvidia/lib:/usr/local/nvidia/lib64 \
     NVIDIA_DRIVER_CAPABILITIES=compute,utility
-# Load the precompiled ops, so that a broken op fails the build instead of a training job.
-RUN [ "${DEEPSPEED_OPS}" = 0 ] || DS_ACCELERATOR=cpu python -c "import importlib; \
-importlib.import_module('deepspeed.ops.comm.deepspeed_shm_comm_op'); \
-from deepspeed.ops.op_builder import CPUAdamBuilder; CPUAdamBuilder().load()"
 
 # Write the sample text with one verse per line and without verse numbers.
 RUN mkdir -p /opt/ciuic/data && bible -f 'gen1:1-rev22:21' </dev/null | cut -d' ' -f2- > /opt/ciuic/data/kjv.txt \
@@ -117,7 +114,7 @@ RUN mkdir -p /opt/ciuic/data && bible -f 'gen1:1-rev22:21' </dev/null | cut -d' 
 
 FROM scratch AS cuda-ops-0
 
-# Compile FusedAdam, which DeepSpeed selects for Adam on a GPU. The compiler stays in this stage. This takes several minutes
+# Compile FusedAdam for CUDA, which DeepSpeed selects for Adam. The compiler stays in this stage. This takes several minutes
 # and needs x86-64, so the local cluster, which has no GPUs, skips it with CUDA_OPS=0.
 FROM dependencies AS cuda-compiler
 ARG CUDA

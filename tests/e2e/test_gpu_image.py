@@ -77,9 +77,7 @@ def test_deepspeed_optimizers_need_no_compiler(image: str, tmp_path: Path, has_g
 
 
 def test_an_image_without_cuda_ops_says_what_to_do(tmp_path: Path) -> None:
-    # The local cluster's image cannot be used, because it also lacks the CPU ops.
-    with build_image("test-cpu-ops", {"CUDA_OPS": "0"}) as name:
-        result = run_in_image(name, tmp_path, *OPTIMIZERS, has_gpu=True)
+    result = run_in_image(builds.IMAGES["trainer"].name, tmp_path, *OPTIMIZERS, has_gpu=True)
     assert CPU_ADAM_RESULT in result.stdout
     assert result.returncode != 0 and "built with CUDA_OPS=0" in result.stdout
 

@@ -1,4 +1,4 @@
-"""Test that the ranks of the built-in trainer run the code of the job's image, and that other images are refused."""
+"""Test that the built-in trainer runs the code of the job's image, and that scripts find DeepSpeed's ops in ours."""
 
 import shutil
 from collections.abc import Callable, Iterator
@@ -8,8 +8,8 @@ import pytest
 
 from ciuic.ipc import TRAINER_FORMAT
 from tests.e2e.conftest import Apply
-from tests.support import ROOT
-from tests.support.cluster.jobs import tiny
+from tests.support import ROOT, WORKLOADS
+from tests.support.cluster.jobs import script, tiny
 from tools.localcluster import builds, images
 from tools.localcluster.layout import Layout
 
@@ -63,3 +63,15 @@ def test_image_of_another_format_or_without_the_trainer_is_refused(
         )
         status = job.wait_reason("PreflightFailed")
         assert cause in status["message"] and "spec.image" in str(status), status
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("short_name", ["trainer", "cpu-trainer"])
+def test_deepspeed_script_compiles_no_op(apply: Apply, short_name: str) -> None:
+    image = builds.IMAGES[short_name].name
+    if short_name == "cpu-trainer":  # The suite has built the other one.
+        builds.build_project_image(Layout.from_environment(), short_name, {})
+    job = apply(script("ops", (WORKLOADS / "usual_deepspeed.py").read_text(), nodes=1, image=image))
+    job.wait_state("Complete")
+    # The first step of AdamW moves each of the four weights from 1 to 0.5.
+    assert "FusedAdam gives 2.0" in job.log() and "DeepSpeedCPUAdam gives 2.0" in job.log()

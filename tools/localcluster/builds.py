@@ -17,8 +17,8 @@ ROOT = HERE.parent.parent
 # This limit applies to layers that no image uses. Layers in use are always kept, so rebuilds take seconds.
 # One version of the PyTorch layer takes 6 GB.
 CACHE_MEGABYTES = 8_000
-WITHOUT_OPS = {"CUDA_OPS": "0", "DEEPSPEED_OPS": "0"}
-"""The images of the demo and the tests lack the DeepSpeed ops that take minutes to compile."""
+NO_CUDA_OPS = {"CUDA_OPS": "0"}
+"""The images of the demo and the tests run on CPUs, and the CUDA ops would take minutes to compile."""
 
 
 @dataclass(frozen=True)
@@ -35,13 +35,13 @@ class Image:
 IMAGES = {
     "operator": Image("ciuic/deepseekjob-operator:0.1.0", "operator/Dockerfile"),
     "agent": Image("ciuic/deepseekjob-agent:0.1.0", "agent/Dockerfile"),
-    "trainer": Image("ciuic/deepseek-train:dev", "trainer_image/Dockerfile", local_arguments=WITHOUT_OPS),
+    "trainer": Image("ciuic/deepseek-train:dev", "trainer_image/Dockerfile", local_arguments=NO_CUDA_OPS),
     "cpu-trainer": Image(
-        "ciuic/deepseek-train:cpu", "trainer_image/Dockerfile", local_arguments=WITHOUT_OPS | {"CUDA": "none"}
+        "ciuic/deepseek-train:cpu", "trainer_image/Dockerfile", local_arguments=NO_CUDA_OPS | {"CUDA": "none"}
     ),
     # This stands in for a user's image in tests. It shares the trainer's library layers but has no project code.
     "stock": Image(
-        "ciuic/stock-pytorch:test", "trainer_image/Dockerfile", target="dependencies", local_arguments=WITHOUT_OPS
+        "ciuic/stock-pytorch:test", "trainer_image/Dockerfile", target="dependencies", local_arguments=NO_CUDA_OPS
     ),
 }
 

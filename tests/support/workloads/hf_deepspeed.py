@@ -11,7 +11,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-import deepspeed
 import torch
 from accelerate import PartialState
 from deepspeed.runtime.zero import GatheredParameters
@@ -69,7 +68,6 @@ torch.save = save_or_block  # type: ignore[assignment]
 torch.manual_seed(0)
 model = Model()
 dataset = [{"index": index, "features": torch.randn(8)} for index in range(44)]  # An epoch has 11 steps.
-deepspeed.ops.__compatible_ops__ = {}  # On CPUs, each new pod would compile an all-reduce that only inference uses.
 # Accelerate needs these two lines and `use_configured_state` to run DeepSpeed on CPUs.
 os.environ["ACCELERATE_USE_DEEPSPEED"] = "true"
 PartialState(backend="gloo")

@@ -83,7 +83,6 @@ class ZeroLoop:
     def __init__(self, net):
         import deepspeed
 
-        sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None  # The test image has no compiler.
         config = {"train_micro_batch_size_per_gpu": 4, "zero_optimization": {"stage": 3}}
         optimizer = torch.optim.Adam(net.parameters(), 0.01)
         self.engine = deepspeed.initialize(model=net, optimizer=optimizer, config=config)[0]
