@@ -16,10 +16,9 @@ if __name__ == "__main__":
 
     isolation.restore_stderr()
     try:
-        from ciuic_agent.bootstrap import import_aiohttp, set_up_agent
+        from ciuic_agent.bootstrap import set_up_agent
 
         setup = set_up_agent(isolation.read_original_environ(os.environ))
-        import_aiohttp()
         from ciuic_agent.main_loop import main
     except Exception as error:
         container.report_fatal_error(error)

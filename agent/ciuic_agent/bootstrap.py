@@ -70,6 +70,7 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
     if config.prefork and not config.command:
         standby = Standby(launcher, survivors)
         standby.start()
+    import_aiohttp()
     return AgentSetup(config, environ, launcher, survivors, standby)
 
 
