@@ -30,7 +30,6 @@ from .job import Accelerator, JobSpec
 from .log_rules import find_rule_errors
 from .resume_args import find_resume_args_error
 from .size_limits import SIZE_REMEDY, count_text_bytes
-from .size_limits import find_size_error as find_size_error
 
 MAX_TOTAL_POD_BYTES = 128 * 1024**2
 """The limit for the size of a spec times its number of nodes."""

@@ -23,6 +23,7 @@ from deepseekjob.cluster.checkpoints import CheckpointState, list_checkpoints, o
 from deepseekjob.cluster.job_summary import (
     JobSummary,
     describe_excluded_nodes,
+    format_step,
     get_manual_exclusions,
     is_suspended,
     read_status,
@@ -123,7 +124,7 @@ def _report_stop(job: Job, status: JobSummary) -> None:
     if status.state != State.SUSPENDED:
         print_result(f"Job {job.name} finished before it was stopped ({status.state}: {status.message})")
         return
-    position = f" at step {status.step:,}" if status.step else ""
+    position = f" at step {format_step(status)}" if status.step else ""
     print_result(f"Stopped {job.name}{position}. {describe_saved(status)}")
     if not job.cluster.is_local:
         print_hint(f"To continue:  {job.format_command('resume')}")

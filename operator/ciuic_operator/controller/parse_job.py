@@ -30,7 +30,8 @@ from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN, PVC_SCHEME, S3, Ch
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.job_class import apply_class, awaits_class
 from ciuic_api.spec.pod.validation import find_trainer_container
-from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, find_size_error, limit_metadata
+from ciuic_api.spec.size_limits import find_size_error
+from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, limit_metadata
 from ciuic_api.status.job import JobStatus, State
 from ciuic_operator.model.revision import compute_revision, list_outdated_fields
 from ciuic_operator.model.world import Job
