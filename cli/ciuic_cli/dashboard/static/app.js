@@ -48,7 +48,7 @@ async function load({ section, view, namespace, name, argument }) {
   const [data, history, log] = await Promise.all([
     get(),
     view === "overview" && get("history"),
-    view === "logs" && loadLog({ section, namespace, name, argument }),
+    view === "logs" && loadLog(),
   ]);
   return { ...data, history, log };
 }
