@@ -45,12 +45,9 @@ async function load({ section, view, namespace, name, argument }) {
   }
   const get = (...parts) => requestSection(section, namespace, name, ...parts);
   if (view === "failures") return get("failures", argument);
-  const [data, history, log] = await Promise.all([
-    get(),
-    view === "overview" && get("history"),
-    view === "logs" && loadLog(),
-  ]);
-  return { ...data, history, log };
+  loadLog();
+  const [data, history] = await Promise.all([get(), view === "overview" && get("history")]);
+  return { ...data, history };
 }
 
 async function poll() {
