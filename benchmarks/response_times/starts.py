@@ -75,7 +75,7 @@ def _time_first_output(namespace: str, job: dict[str, Any], pods: int) -> Timing
         for pod in api.pods(namespace, ""):
             with suppress(ApiException):  # The container has not started yet.
                 log = api.core.read_namespaced_pod_log(pod["metadata"]["name"], namespace, container="trainer")
-                times += map(float, re.findall(r"started at ([\d.]+)", log))
+                times += map(float, re.findall(r"started at ([\d.]+)", log or ""))
         return times if len(times) == pods else None
 
     applied_at = time.time()
