@@ -56,7 +56,7 @@ def test_only_the_training_loss_is_recognized(line: str, expected: object) -> No
 
 def test_curve_has_one_rank_and_steps_that_increase() -> None:
     tracker = LossTracker(lambda: 0.0, lambda: 77)
-    for rank, step in ((0, 1), (1, 2), (0, 2), (0, 2), (0, 1), (0, 3)):
+    for rank, step in ((0, 1), (1, 2), (0, 2), (0, 2), (0, 1), (0, 2)):
         tracker.match_line(rank, f"step {step} loss {rank}.5")
     assert [(each.step, each.loss) for each in tracker.list_losses()] == [(1, 0.5), (2, 0.5), (77, 0.5), (77, 0.5)]
 
@@ -99,3 +99,23 @@ def test_fast_loop_is_thinned_and_each_loss_is_sampled_once() -> None:
     assert sampled == sorted(set(sampled)) and sampled[0] == 1 and sampled[-8:] == list(range(996, 1004))
     later = report(0, 1, AgentState.RUNNING, logged_losses=tracker.list_losses(), metrics=Metrics(step=1010))
     assert [(sample.step, sample.loss) for sample in sampler.sample(101.0, later, 0)] == [(1010, 1003)]
+
+
+@pytest.mark.parametrize(
+    ("ending", "added_steps"),
+    [
+        (["best checkpoint was step 12 loss 0.0833"], []),
+        (["best checkpoint was epoch 2 step 12 loss 0.0833"], []),
+        (["step 12 loss 0.0833"], []),
+        (["best was step 12 loss 0.0833", "step 31 loss 0.03", "best was step 20 loss 0.05"], [31]),
+        (["best was step 12 loss 0.0833", "last was step 30 loss 0.0333"], [30]),
+        (["step 1 loss 0.03", "step 2 loss 0.02", "step 3 loss 0.01"], [31, 32, 33]),
+    ],
+)
+def test_one_line_that_goes_back_begins_no_epoch(ending, added_steps):
+    tracker = LossTracker(lambda: 0.0, lambda: None)
+    for line in [*(f"step {step} loss {1 / step:.4f}" for step in range(26, 31)), *ending]:
+        tracker.match_line(0, line)
+    losses = tracker.list_losses()
+    assert [each.step for each in losses] == [26, 27, 28, 29, 30, *added_steps]
+    assert losses[4].loss == 0.0333 and 0.0833 not in [each.loss for each in losses]
