@@ -77,25 +77,51 @@ class Sampler:
         """The metrics of the last report that had any."""
         self._logged: tuple[str, int, int] = ("", 0, 0)
         """The boot, attempt and number of the last logged loss that was sampled."""
+        self._reported: tuple[int, int, str] | None = None
+        """The attempt, step and value of the last reported loss that was sampled."""
         self._time = 0.0
 
     def sample(self, now: float, report: Report, origin: int) -> list[Sample]:
         """Return the new samples of a report, oldest first. Counted steps begin at `origin`."""
+        if report.metrics is not None and report.metrics.loss is not None:
+            return self._sample_reported_loss(now, report, report.metrics, origin)
         samples = self._sample_logged_losses(now, report, origin)
         if report.metrics is None:
             return samples
         previous = self.metrics
-        metrics = shift_step(report.metrics, report, origin)
+        self.metrics = metrics = shift_step(report.metrics, report, origin)
         if metrics == previous:
             return samples
-        self.metrics = metrics
         if report.logged_losses:
-            # Like a framework's loss, a logged one holds until the next, so that the curve has no gaps.
+            # The log may number its steps differently than the hook, so its loss holds until the next one.
             metrics = replace(metrics, loss=report.logged_losses[-1].loss)
             now = self._advance(now)
         sample = build_sample(now, report.attempt, metrics, previous)
         self._time = sample.time
         return [*samples, sample]
+
+    def _sample_reported_loss(self, now: float, report: Report, reported: Metrics, origin: int) -> list[Sample]:
+        """Place a loss, and what was reported with it, only at the step that measured it. Later reports repeat it."""
+        loss_step = report.logged_losses[-1].step if report.logged_losses else reported.step
+        previous = self.metrics
+        self.metrics = metrics = shift_step(replace(reported, save_milliseconds=0), report, origin)
+        if metrics == previous:
+            return []
+        is_new = self._reported != (report.attempt, loss_step, str(metrics.loss))
+        self._reported = report.attempt, loss_step, str(metrics.loss)
+        if loss_step == reported.step:
+            parts = [metrics]
+        elif is_new:
+            together = tuple(each for each in metrics.values if each.step == loss_step)
+            others = tuple(each for each in metrics.values if each.step != loss_step)
+            parts = [
+                replace(metrics, step=metrics.step - reported.step + loss_step, eval_loss=None, values=together),
+                replace(metrics, loss=None, gradient_norm=None, values=others),
+            ]
+        else:
+            has_new_norm = previous is not None and metrics.gradient_norm != previous.gradient_norm
+            parts = [replace(metrics, loss=None, gradient_norm=metrics.gradient_norm if has_new_norm else None)]
+        return [build_sample(self._advance(now), report.attempt, part, previous) for part in parts]
 
     def _sample_logged_losses(self, now: float, report: Report, origin: int) -> list[Sample]:
         boot, attempt, last_number = self._logged

@@ -380,9 +380,9 @@ class RankGroup:
         return progress.step
 
     def list_logged_losses(self, metrics: Metrics | None) -> tuple[LoggedLoss, ...]:
-        """Return the losses that were recognized in the log, unless the script or a log rule provides the loss."""
+        """Return the losses that have their own step: the script's or a log rule's, or else those found in the log."""
         if metrics is not None and metrics.loss is not None:
-            return ()
+            return self._metrics_tracker.list_earlier_loss(metrics)
         return self._losses.list_losses()
 
     def reap(self, now: float, directive: Directive | None) -> list[RankProcess]:

@@ -24,6 +24,7 @@ from ciuic_api.wire.messages import (
     LOADING_PHASES,
     AgentFailure,
     GpuUsage,
+    LoggedLoss,
     Loss,
     Metrics,
     NamedValue,
@@ -173,6 +174,8 @@ class MetricsTracker:
     """The process that has made those steps."""
     _captured: dict[str, tuple[Capture, int]] = field(default_factory=dict)
     """Each captured number, and the step at which it was first observed."""
+    _loss_step: int = 0
+    """The step at which the latest loss was measured."""
 
     def update(
         self, progress: Progress | None, values: Mapping[str, Measurement], captures: Mapping[str, Capture], now: float
@@ -183,6 +186,7 @@ class MetricsTracker:
         """
         if progress is not None and has_stepped(progress, self.restored_step):
             metrics = self._read_progress(progress, now)
+            self._loss_step = progress.metrics_step
         elif captures:
             metrics = _read_logged_step(captures)
         else:
@@ -192,13 +196,15 @@ class MetricsTracker:
         for name, capture in captures.items():
             if name == "step":
                 continue
+            if name not in self._captured or self._captured[name][0] is not capture:
+                self._captured[name] = capture, metrics.step
+            if name == "loss":
+                self._loss_step = self._captured[name][1]
             if name in ("learning_rate", "tokens_per_second"):  # JSON has no number for other values.
                 standard[name] = capture.value if math.isfinite(capture.value) else None
             elif name in STANDARD_NAMES:
                 standard[name] = encode_number(capture.value)
             else:
-                if name not in self._captured or self._captured[name][0] is not capture:
-                    self._captured[name] = capture, metrics.step
                 named[name] = Measurement(capture.value, self._captured[name][1])
         encoded = (
             NamedValue(name=redact(name), value=encode_number(value), step=min(step, MAX_STEPS))
@@ -206,6 +212,13 @@ class MetricsTracker:
             if is_valid_name(name)
         )
         return replace(metrics, values=tuple(encoded)[:MAX_VALUES], **standard)
+
+    def list_earlier_loss(self, metrics: Metrics) -> tuple[LoggedLoss, ...]:
+        """Return the loss of the latest metrics with its own step, if it was measured before their step."""
+        if metrics.loss is None or self._loss_step >= metrics.step:
+            return ()
+        step = self._loss_step
+        return (LoggedLoss(number=0, step=step, is_step_from_log=metrics.is_step_from_log, loss=metrics.loss),)
 
     def _read_progress(self, progress: Progress, now: float) -> Metrics:
         if progress.pid != self._pid:  # The time between two trainings of a command is no step.

@@ -14,7 +14,7 @@ from ciuic.protocol.named_values import MAX_VALUES
 from ciuic.protocol.phases import Phase
 from ciuic_agent.ranks.log_watch import LogWatcher
 from ciuic_agent.ranks.reporting import MetricsTracker
-from ciuic_api.history import build_sample, downsample
+from ciuic_api.history import Sampler, build_sample, downsample
 from ciuic_api.records import Sample
 from ciuic_api.spec.log_rules import LogRule, find_rule_errors
 from ciuic_api.wire.messages import LogPattern, Metrics, NamedValue, decode_report, encode_report
@@ -146,3 +146,30 @@ def test_time_between_two_trainings_is_no_step() -> None:
         assert metrics is not None
         rates.append(metrics.steps_per_second)
     assert rates == [None, 0.5, None, 0.25]
+
+
+@pytest.mark.parametrize("is_seen_at_once", [False, True])
+def test_loss_is_sampled_once_at_the_step_that_measured_it(pod, is_seen_at_once):
+    """Like the Hugging Face Trainer, the loop logs after every second step has been reported."""
+    writer = ProgressWriter(pod.path, attempt=1)
+    sampler = Sampler()
+    samples = []
+
+    def sample():
+        metrics = pod.report()
+        earlier = pod._tracker.list_earlier_loss(metrics)
+        samples.extend(sampler.sample(100.0, quiesced_report(0, 1, metrics=metrics, logged_losses=earlier), 0))
+
+    for step in range(125, 131):
+        writer.step(step)
+        sample()
+        if step in (126, 128):
+            writer.set_optimizer_metrics(1e-3, step / 100)
+            writer.step(step, loss=3.311)
+            writer.set_values({"epoch": step}, step)
+            if is_seen_at_once:
+                sample()
+    assert [(each.step, each.loss) for each in samples if each.loss] == [(126, 3.311), (128, 3.311)]
+    assert [(each.step, each.gradient_norm) for each in samples if each.gradient_norm] == [(126, 1.26), (128, 1.28)]
+    assert [each.step for each in samples if each.values] == [126, 128]
+    assert samples[-1].step == 130
