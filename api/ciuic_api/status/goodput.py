@@ -56,6 +56,10 @@ class Goodput(Schema):
     """The pauses of this attempt's saves that have been subtracted from that time."""
     stalled_milliseconds: int = 0
     """The total duration of the stalls that have ended without a restart."""
+    resumed_at_milliseconds: int | None = None
+    """The elapsed time at which the ranks started after a suspension. Absent once they have completed a step."""
+    resume_milliseconds: int = 0
+    """The total time from such starts to their first steps."""
     step_offset: int = 0
     """The number added to the job's step in `marks`, if a script counts from zero again and had no checkpoint
     restored."""

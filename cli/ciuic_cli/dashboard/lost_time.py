@@ -40,6 +40,7 @@ def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetim
     causes = {"startup": (first_step.elapsed_milliseconds - first_step.productive_milliseconds) / 1000}
     for cause, names in STAGES_BY_CAUSE.items():
         causes[cause] = sum(seconds.get(name, 0.0) for seconds in stages for name in names)
+    causes["restart"] += goodput.resume_milliseconds / 1000
     causes["stalls"] = goodput.stalled_milliseconds / 1000
     step_seconds = productive / max(1, last.step - first.step)
     causes["repeated"] = job.lost_steps * step_seconds

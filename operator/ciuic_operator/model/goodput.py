@@ -56,6 +56,8 @@ def record_resumption(goodput: Goodput, now: datetime) -> Goodput:
     if goodput.suspended_since is None:
         return goodput
     duration = milliseconds_since(goodput.suspended_since, now)
+    if goodput.resumed_at_milliseconds is None and len(goodput.marks) > 1:  # Otherwise an earlier start goes on.
+        goodput = goodput.model_copy(update={"resumed_at_milliseconds": elapsed_milliseconds(goodput, now)})
     return goodput.model_copy(
         update={"suspended_since": None, "suspended_milliseconds": goodput.suspended_milliseconds + duration}
     )
@@ -72,6 +74,9 @@ def record_step(
     if step <= last.step:
         return goodput
     elapsed = elapsed_milliseconds(goodput, at)
+    if goodput.resumed_at_milliseconds is not None:
+        total = goodput.resume_milliseconds + max(0, elapsed - goodput.resumed_at_milliseconds)
+        goodput = goodput.model_copy(update={"resumed_at_milliseconds": None, "resume_milliseconds": total})
     productive = last.productive_milliseconds
     subtracted = max(0, save_milliseconds or 0)
     if attempt == goodput.attempt:

@@ -88,8 +88,8 @@ def set_state(
         if kind is ConditionType.RECONCILING and not is_true:  # By the convention of kstatus, it is then absent.
             status = update_status(status, conditions=tuple(item for item in status.conditions if item.type != kind))
             continue
-        # Messages contain counters. Following each change would turn every progress update into an immediate write.
-        if existing.get(kind) != (str(is_true), reason):
+        # Other messages contain counters. Following them would turn every progress update into an immediate write.
+        if existing.get(kind) != (str(is_true), reason) or reason is Reason.TRAINING:
             status = set_condition(status, kind, Observation(str(is_true), reason, message if is_true else ""), now)
     return status
 

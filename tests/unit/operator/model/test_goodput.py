@@ -12,6 +12,7 @@ from ciuic_api.status.goodput import Goodput, ProgressMark, Stages
 from ciuic_api.status.job import Failure
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Metrics, RankState, Report, Tier
+from ciuic_cli.dashboard.lost_time import break_down_time
 from ciuic_operator import planner
 from ciuic_operator.model import goodput
 from ciuic_operator.model.goodput import (
@@ -25,6 +26,7 @@ from ciuic_operator.model.goodput import (
 )
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.world import Pod
+from deepseekjob.cluster.job_summary import JobSummary
 from tests.support.builders import (
     NOW,
     PODS,
@@ -546,3 +548,16 @@ def test_restart_of_progressing_ranks_is_a_false_positive(
         false_positives,
         bool(false_positives),
     )
+
+
+def test_start_after_a_suspension_is_a_restart_and_no_pause():
+    record = start_accounting(NOW, 0)
+    for step, seconds in ((1, 20), (9, 100)):
+        record = record_step(record, 1, step, NOW + timedelta(seconds=seconds))
+    record = goodput.record_suspension(record, NOW + timedelta(seconds=103))
+    record = record_restore(goodput.record_resumption(record, NOW + timedelta(seconds=1000)), 9)
+    for step, seconds in ((10, 1085), (11, 1095)):
+        record = record_step(record, 2, step, NOW + timedelta(seconds=seconds))
+    summary = JobSummary.model_construct(state=State.RUNNING, reason="Training", goodput=record, ettr="0.454")
+    causes = {cause: seconds for cause, seconds in break_down_time(summary, [], NOW).items() if seconds}
+    assert causes == {"productive": 90, "startup": 20, "restart": 85, "other": 3}

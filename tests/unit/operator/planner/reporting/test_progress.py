@@ -77,6 +77,7 @@ def test_only_the_message_waits_for_the_first_step_of_the_first_attempt():
     for each in (waiting, training):
         conditions = {condition.type: condition.status for condition in each.conditions}
         assert (each.state, each.reason, conditions["Running"]) == (State.RUNNING, "Training", "True")
+        assert [condition.message for condition in each.conditions if condition.type == "Running"] == [each.message]
     assert plan_script(training).message == training.message, "a second stage counts from zero again"
 
 
