@@ -15,6 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import cached_property
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -41,6 +42,30 @@ SUMMARY_SECONDS = 60.0
 """The summary is refreshed at this interval, so that it shows how long a deleted job has run."""
 TRIM_SECONDS = 300.0
 MAX_PENDING_SAMPLES = 600
+
+
+class _Figures(NamedTuple):
+    """The fields of a summary that describe the progress."""
+
+    step: int | None = None
+    approximate_step: bool = False
+    from_log: tuple[str, ...] = ()
+
+
+def _read_figures(report: Report, origin: int) -> _Figures:
+    """Return the step that the job's status shows for a report, and which figures are approximate."""
+    metrics = report.metrics
+    has_loss = metrics is not None and metrics.loss is not None
+    from_log: tuple[str, ...]
+    if metrics is not None and not metrics.is_step_from_log:
+        is_counted = any(rank.relative_step for rank in report.ranks)
+        from_log = ("Loss",) if report.logged_losses and not has_loss else ()
+        return _Figures(history.shift_step(metrics, report, origin).step, is_counted, from_log)
+    from_log = ("Loss",) if has_loss or report.logged_losses else ()
+    named = [each.step for each in (*report.logged_losses, metrics) if each is not None and each.is_step_named]
+    if named:
+        return _Figures(named[-1], from_log=("Step", *from_log))
+    return _Figures(from_log=from_log)
 
 
 class Archiver:
@@ -70,6 +95,7 @@ class Archiver:
         self._failed_pods: tuple[tuple[int, int], ...] = ()
         self._stored_failed_pods: tuple[tuple[int, int], ...] = ()
         self._sampler = history.Sampler()
+        self._figures = _Figures()
         self._pending = History()
         self._last_commit: object = None
 
@@ -120,6 +146,7 @@ class Archiver:
 
     def _record_metrics(self, directive: Directive, report: Report, now: float) -> None:
         samples = self._sampler.sample(now, report, directive.step_origin)
+        self._figures = _read_figures(report, directive.step_origin)
         committed = report.upload.committed
         is_new_commit = committed != self._last_commit
         self._last_commit = committed
@@ -139,8 +166,7 @@ class Archiver:
 
     def _summarize(self, directive: Directive, now: float) -> RunSummary:
         summary = replace(self._constant_summary, updated=round(now, 2), attempt=directive.attempt)
-        if self._sampler.metrics is not None:
-            summary = replace(summary, step=self._sampler.metrics.step)
+        summary = replace(summary, **self._figures._asdict())
         if outcome := directive.outcome:
             summary = replace(summary, state=outcome.state, reason=outcome.reason, message=redact(outcome.message))
         return summary

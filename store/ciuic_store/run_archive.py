@@ -70,6 +70,9 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int = 0
     """The number of the last attempt."""
     step: int | None = None
+    approximate_step: bool = False
+    from_log: tuple[str, ...] = ()
+    """This and `approximate_step` have the meaning that they have in the job's status."""
     state: str | None = None
     """Complete, Failed, Suspending or Suspended. None means unknown, as for a job that was deleted while it ran."""
     reason: str | None = None

@@ -93,6 +93,30 @@ def test_ended_stall_stays_listed_and_lost_after_a_kill(page, url, cluster, scre
     expect(find_tile(page, "Resumed from").locator(".value")).to_have_text("step 50")
 
 
+def test_failure_of_a_script_without_counted_steps_is_not_at_step_0(page, url, cluster):
+    kill = {"attempt": 1, "reason": "RankKilled", "cause": "Rank 0 was killed.", "at": stamp(cluster.now), "step": 0}
+    progress = {"step": 299, "fromLog": ["Step", "Loss"]}
+    add_script(cluster, "printer", progress, [0.5] * 299, attempt=2, failureHistory=[kill], restarts={"total": 1})
+    incident = records.Incident(1, cluster.now, kill, True)
+    cluster._add_record("printer", records.RecordKind.FAILURES, records.Failures((incident,)))
+    page.goto(f"{url}research/printer")
+    page.get_by_role("link", name="RankKilled").click()
+    expect(find_tile(page, "Lost steps")).to_be_visible()
+    expect(find_tile(page, "Lost steps")).not_to_contain_text("after step")
+
+
+def test_curve_continues_across_steps_without_a_loss(page, url, cluster, screenshots):
+    add_script(cluster, "sparse", {"step": 41, "loss": "0.0250"}, [])
+    samples = tuple(
+        records.Sample(cluster.now - 50 + step, attempt=1, step=step, loss=None if step % 2 else 1 / step)
+        for step in range(1, 42)
+    )
+    cluster._add_record("sparse", records.RecordKind.HISTORY, records.History(samples))
+    page.goto(f"{url}research/sparse")
+    expect(page.locator("#readout-loss")).to_have_text("0.025")
+    page.screenshot(path=screenshots / "figures-sparse.png")
+
+
 @pytest.fixture
 def gpu_job(cluster):
     """Add a job of 16 pods with 8 GPUs each, of which one is hot and slow, and return its route."""
@@ -129,6 +153,8 @@ def test_grid_of_128_ranks_points_to_the_straggler(page, url, gpu_job, screensho
     expect(page.locator(".grid .cell.healthy")).to_have_count(127)
     expect(page.locator(".grid .cell.slow")).to_have_id(f"rank-{STRAGGLER}")
     expect(page.locator("#rank-details")).to_contain_text("1,600 ms, 2.00")
+    page.set_viewport_size({"width": 390, "height": 900})
+    assert page.locator(".problem .grow").evaluate("line => line.scrollWidth <= line.clientWidth")
     check_layouts(page, screenshots, "gpus")
     page.locator("#rank-127").click()
     expect(page.locator("#rank-details")).to_contain_text("wide-15 · gpu-015")

@@ -94,11 +94,12 @@ def test_deleted_jobs_with_one_name_are_listed_and_compared(page: Page, root: st
     page.get_by_role("link", name="research", exact=True).click()
     expect(page.locator("#stores")).to_contain_text("Read from pvc://shared/runs.")
     expect(page.locator(".name")).to_have_text(["again"] * 3)
+    expect(page.locator("[data-label='Step']")).to_have_text(["~3", "~2", "~1"])
     page.get_by_label("Select again").first.check()
     page.get_by_label("Select again").last.check()
     page.get_by_role("button", name="Compare (2)").click()
     expect(page.locator("[data-label='--seed']")).to_have_text(["3", "1"])
-    expect(page.locator("[data-label='Step']")).to_have_text(["3", "1"])
+    expect(page.locator("[data-label='Step']")).to_have_text(["~3", "~1"])
     assert len(set(page.locator(".compared .name").all_inner_texts())) == 2
 
 

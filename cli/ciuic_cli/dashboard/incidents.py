@@ -52,7 +52,7 @@ def describe_incident(incident: Incident, job: JobSummary) -> Json:
         **{field: failure.get(field) for field in ("reason", "cause", "remedy", "rank", "slot", "node")},
         "outcome": find_outcome(incident, job),
         "stages": get_stage_seconds(incident),
-        "step": failure.get("step"),
+        "step": failure.get("step") or None,  # It is also 0 if the steps are not counted.
         "lost_steps": failure.get("lostSteps"),
         "restored_step": _find_resumed_step(failure, job),
         "resume": failure.get("resume"),

@@ -154,8 +154,9 @@ def describe_job_run(job: Json, summary: JobSummary) -> Json:
 
 
 def describe_archived_run(summary: RunSummary) -> Json:
-    names = ("namespace", "name", "reason", "message", "image", "owner", "accelerator", "attempt", "step")
-    return {name: getattr(summary, name) for name in (*names, "created", "updated")} | {
+    names = ("namespace", "name", "reason", "message", "image", "owner", "accelerator", "attempt")
+    figures = ("step", "approximate_step", "from_log")
+    return {name: getattr(summary, name) for name in (*names, *figures, "created", "updated")} | {
         "state": summary.final_state,
         "command": _prepare_command(summary.command),
         "ranks": summary.nodes * summary.ranks_per_node,

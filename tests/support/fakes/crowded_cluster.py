@@ -48,6 +48,7 @@ def add_reused_name(store: Store, now: float) -> None:
         uid, at = f"again-{attempt}", now - (4 - attempt) * DAY
         command = ("python", "train.py", "--seed", str(attempt))
         facts = {"command": command, "spec": {"command": command}, "attempt": attempt, "accelerator": "cpu"}
+        facts |= {"step": attempt, "from_log": ("Step", "Loss")}
         archive.put_summary(RunSummary(namespace="research", name="again", uid=uid, created=at, updated=at, **facts))
         archive.extend_history(uid, records.History((records.Sample(at, attempt=attempt, step=attempt, loss=1.0),)))
         archive.put_segment(Segment(uid, 0, Position(1, 0), attempt, 0), [(at, f"[rank 0] job {attempt}".encode())])

@@ -88,7 +88,9 @@ function buildColumns(chart, points) {
     const isRestart = state.axis === "time" && previous && previous.attempt !== point.attempt && chart.source === "samples";
     return isRestart ? [{ x: (previous.x + point.x) / 2 }, point] : [point];
   });
-  const read = (row, field) => (row[field] == null ? null : row[field] / (chart.divisor ?? 1));
+  // uPlot interrupts a line at null, and continues it across undefined, as for a step that has measured no loss.
+  const missing = (row) => (row.time == null || row.nonfinite ? null : undefined);
+  const read = (row, field) => (row[field] == null ? missing(row) : row[field] / (chart.divisor ?? 1));
   return [rows.map((row) => row.x), ...chart.series.map(({ field }) => rows.map((row) => read(row, field)))];
 }
 
@@ -104,7 +106,8 @@ function buildModel({ job, history, incidents = [] }) {
     const end = ["stalled", "recovering"].includes(incident.outcome) ? now : incident.time + sum(Object.values(incident.stages));
     // A stall is reported only after its timeout, but it began with the last step.
     const start = incident.outcome === "stalled" ? (history.samples.at(-1)?.time ?? incident.time) : incident.time;
-    return { x: toX(start, incident.step), end: toX(end, incident.step), label: incident.reason };
+    const step = incident.step ?? stepAt(incident.time);
+    return { x: toX(start, step), end: toX(end, step), label: incident.reason };
   });
   const marks = {
     failures,
@@ -223,10 +226,12 @@ function writeOverlayReadout(chart, index) {
 /** Show the values under the cursor, or the latest ones. */
 function writeReadout(plot, id) {
   const chart = model.charts.find((each) => each.id === id);
-  const index = plot.cursor.idx;
+  const cursor = plot.cursor.idx;
   if (!chart || !plot.root.isConnected) return;
-  if (chart.isOverlay) return writeOverlayReadout(chart, index);
+  if (chart.isOverlay) return writeOverlayReadout(chart, cursor);
   const [xs, ...columns] = chart.columns;
+  // Between two measurements, show the earlier one with its step.
+  const index = cursor == null ? null : xs.findLastIndex((_, position) => position <= cursor && columns.some((values) => values[position] !== undefined));
   const nonfinite = new Set(id === "loss" ? model.marks.nonfinite : []);
   const shown = index ?? xs.findLastIndex((x, position) => columns[0][position] != null || nonfinite.has(x));
   const value = columns[0][shown];

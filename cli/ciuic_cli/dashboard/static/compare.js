@@ -59,7 +59,7 @@ function renderRow({ path, run, history, error }, label, index, metric, differen
   return [
     name,
     statePill(run),
-    h("span.figure", stepText({ ...run, step: run.step || history.samples.at(-1)?.step })),
+    h("span.figure", stepText(run)),
     isNonfinite ? h("span.alarm", "NaN") : h("span.figure", last ? [isFromLog(run, metric.field) && "~", (metric.format ?? number)(last[metric.field] / (metric.divisor ?? 1))] : MISSING),
     ...differences.map(([, render]) => render(run)),
   ];

@@ -93,7 +93,7 @@ function renderDeletedRow(run) {
   return [
     renderName(run, `runs/${run.namespace}/${run.id}`),
     statePill(run),
-    h("span.figure", integer(run.step)),
+    h("span.figure", stepText(run)),
     renderOrigin(run),
     h("div.status", run.state === "Failed" && h("div.cause", run.message), h("span.small.muted", t("archive.lastSeen", { time: dateTime(run.updated) }))),
   ];

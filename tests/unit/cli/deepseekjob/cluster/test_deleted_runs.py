@@ -14,6 +14,7 @@ from ciuic_agent.log import Backlog
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH
 from ciuic_api.spec.job_class import CLASSES, pin_class, read_class
 from ciuic_api.wire.agent_config import ArchivedJob, StoreConfig
+from ciuic_api.wire.messages import Directive, LoggedLoss, Metrics
 from ciuic_cli.commands.dashboard import _find_route
 from ciuic_cli.dashboard import queries, runs
 from ciuic_operator.controller.parse_job import parse
@@ -26,7 +27,7 @@ from deepseekjob.cluster.kube import Cluster
 from deepseekjob.cluster.store import locate_run
 from deepseekjob.errors import ClientError
 from deepseekjob.project.continuation import plan_continuation
-from tests.support.builders import agent_config
+from tests.support.builders import agent_config, training_report
 from tests.support.kube_objects import job_body, job_class
 from tests.unit.cli.fake_api import JOBS, FakeApi, run
 
@@ -203,3 +204,23 @@ def test_interrupted_purge_is_continued_in_the_same_run(bucket, monkeypatch) -> 
     refuse(monkeypatch, "delete", "runs/")
     output = run(monkeypatch, bucket.api, "delete", "tiny", "--purge", "-y").output
     assert "--run x/tiny" in " ".join(output.partition("To continue:")[2].split())
+
+
+LINE = LoggedLoss(number=5, step=50, is_step_named=True, loss=0.5)
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"logged_losses": (LINE,)}, (50, ("Step", "Loss"))),
+        ({"logged_losses": (LoggedLoss(number=5, step=5, loss=0.5),)}, (None, ("Loss",))),
+        ({"metrics": Metrics(step=50, is_step_from_log=True, is_step_named=True)}, (50, ("Step",))),
+        ({"metrics": Metrics(step=52), "logged_losses": (LINE,)}, (52, ("Loss",))),
+        ({"metrics": Metrics(step=52, loss=0.5)}, (52, ())),
+    ],
+)
+def test_deleted_run_keeps_the_figures_of_its_status(fields, expected):
+    agent = Archiver(agent_config(archived_job=ArchivedJob(created=0, spec={})), Backlog())
+    agent.observe(Directive(slot=0, attempt=1, run=True), training_report(0, **fields))
+    shown = runs.describe_archived_run(msgspec.json.decode(msgspec.json.encode(agent._summary), type=RunSummary))
+    assert (shown["step"], shown["from_log"]) == expected
