@@ -11,8 +11,18 @@ from .job import JobSpec
 
 MAX_ARCHIVED_CHARACTERS = 12_000
 _SECRET_NAME = re.compile(r"token(?!iz|s)|secret|pass|pwd|key|credential|auth|(^|[-_.])pin$", re.IGNORECASE)
-_SETTING_NAME = re.compile(r"([-_.](length|len|size|dim|path|file|dir)|([be]os|pad|unk)[-_]token)$", re.IGNORECASE)
-"""These name a size, a place or a part of a vocabulary, as `--max-token-length` and `--hf-token-path` do."""
+_SETTING_NAME = re.compile(
+    r"""
+    [-_.](length|len|size|dim|path|file|dir)$
+    | (?<![a-z])([be]os|eo[dt]|pad|padding|unk|sep|cls|mask)[-_]token([-_](ids?|index))?$
+    | (?<![a-z])(start|end|stop|image|video|audio|vision)[-_]token[-_](ids?|index)$
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+"""These name a size, a place or a part of a vocabulary, as `--hf-token-path` and `--pad_token_id` do.
+
+The kinds of tokens are listed, because other IDs, such as `--api-token-id`, belong to credentials.
+"""
 _OPTION = re.compile(r"-[A-Za-z]|--[A-Za-z][\w.-]{0,48}")
 _NAMED_VALUE = re.compile(
     r"(?<!\S)(?P<name>--[\w.-]{1,64}|\+{0,2}[\w.]{1,64}(?==))(?P<separator>=| +(?!--))(\"[^\"]*\"|'[^']*'|\S+)"

@@ -43,6 +43,7 @@ def compare(*runs):
     [
         ("a.py --epochs 3 --workers 1 --seed 1", "a.py --epochs 3 --workers 1 --seed 3", {"--seed": ["1", "3"]}),
         ("a.py --lr=1 -n 2", "a.py -n 2 --lr 1", {}),
+        ("a.py --pad_token_id 512", "a.py --pad_token_id 0", {"--pad_token_id": ["512", "0"]}),
         ("a.py --max-token-length 512", "a.py --max-token-length 64", {"--max-token-length": ["512", "64"]}),
         ("a.py --bf16 --shift -1", "a.py --shift -2", {"--bf16": ["✓", None], "--shift": ["-1", "-2"]}),
         ("a.py --betas 0.9 0.95", "a.py --betas 0.9 0.99", {"--betas": ["0.9 0.95", "0.9 0.99"]}),

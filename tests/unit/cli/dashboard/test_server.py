@@ -163,6 +163,13 @@ async def test_job_shows_what_it_runs_and_its_named_metrics(client: Client) -> N
         (["--api-key=abc", "wandb.token=abc", "--lr=1"], ["--api-key=***", "wandb.token=***", "--lr=1"]),
         (["--use-auth", "--tokenizer", "t", "--max-tokens", "9"], None),
         (["--max-token-length", "512", "HF_TOKEN_PATH=/t", "--eos_token=</s>"], None),
+        (["--pad_token_id", "512", "--bos-token-id", "1", "model.eos_token_id=2", "--stop-token-ids=3,4"], None),
+        (["--decoder_start_token_id", "0", "--image_token_index", "9", "--mask_token", "[MASK]"], None),
+        *(
+            ([name, "123456"], [name, "***"])
+            for name in ("--hf_token", "--token", "--password", "--access_key_id", "--token-id", "--api_token_id")
+        ),
+        (["--splunk_token=1", "--launchpad-token=1"], ["--splunk_token=***", "--launchpad-token=***"]),
         (
             ["-c", "env HF_TOKEN=a run --v --password 'a b' --lr 1"],
             ["-c", "env HF_TOKEN=*** run --v --password *** --lr 1"],
