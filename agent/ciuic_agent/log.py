@@ -17,10 +17,11 @@ from typing import NamedTuple
 
 from ciuic_agent.threads import Worker
 from ciuic_api.names import SPARE
-from ciuic_api.pod_log import AGENT_PREFIX, LINES_PER_MARKER, Position, format_marker, has_position
+from ciuic_api.pod_log import AGENT_PREFIX, LINES_PER_MARKER, LONG_LINE_BYTES, Position, format_marker, has_position
 from ciuic_store.redaction import redact_bytes
 
 MAX_QUEUED_LINES = 1000
+MAX_QUEUED_BYTES = 16 * 1024**2
 LINES_PER_WRITE = 50
 """At most this many log lines are written to standard output in one call."""
 BLOCK_TIMEOUT_SECONDS = 1.0
@@ -78,6 +79,7 @@ class _LogWriter:
         self._changed = threading.Condition()
         self._queue: list[bytes | _Gap] = []
         """The log lines, and markers for dropped lines, that are waiting to be written."""
+        self._queued_bytes = 0
         self._is_blocked = False
         self._writer: threading.Thread | None = None
         self._next = Position(time.time_ns() // 1_000_000, 0)
@@ -107,10 +109,17 @@ class _LogWriter:
             if self.backlog is not None:
                 self.backlog.append(entry)
             if not block or self._has_space():
-                self._queue.append(self._build_marker(entry) + line)
+                self._queue_line(entry)
             else:
                 self._drop_line()
             self._changed.notify_all()
+
+    def _queue_line(self, entry: Entry) -> None:
+        text = self._build_marker(entry) + entry.text
+        if len(entry.text) >= LONG_LINE_BYTES:
+            text += f"\n{format_marker(self._next, entry.attempt)}".encode()
+        self._queue.append(text)
+        self._queued_bytes += len(text)
 
     def _build_marker(self, entry: Entry) -> bytes:
         """Return the marker that must precede a line, with its newline. It is empty for most lines."""
@@ -122,7 +131,7 @@ class _LogWriter:
         return f"{format_marker(entry.position, entry.attempt)}\n".encode()
 
     def _has_space(self) -> bool:
-        return len(self._queue) < MAX_QUEUED_LINES
+        return len(self._queue) < MAX_QUEUED_LINES and self._queued_bytes < MAX_QUEUED_BYTES
 
     def _drop_line(self) -> None:
         last = self._queue[-1]
@@ -141,12 +150,14 @@ class _LogWriter:
             with self._changed:
                 self._changed.wait_for(lambda: self._queue)
                 lines = [_render_entry(entry) for entry in self._queue[:LINES_PER_WRITE]]
+                size_bytes = sum(len(entry) for entry in self._queue[:LINES_PER_WRITE] if isinstance(entry, bytes))
                 self._queue[: len(lines)] = lines  # freeze the count of any gap that is being written
             with suppress(OSError, ValueError):  # the reader is gone or its disk is full
                 sys.stdout.buffer.write(b"\n".join(lines) + b"\n")
                 sys.stdout.buffer.flush()
             with self._changed:
                 del self._queue[: len(lines)]
+                self._queued_bytes -= size_bytes
                 self._is_blocked = False
                 self._changed.notify_all()
 

@@ -4,10 +4,14 @@
 [agent] INFO connected to the operator              a message of the agent
 [rank 3] loss 0.25                                  a line of a rank
 [rank 3]  45%|####     | 45/100 (updating)          the current state of a line that the rank has not ended
+[rank 3] 0.1, 0.2, 0. (line continues)              a part of a line that is longer than MAX_LINE_BYTES
 
 The store has the same lines at the same positions, so a reader can join both without comparing texts or clocks. The
 position is repeated regularly, because the kubelet discards the beginning of a long log. Lines without a prefix have
 bypassed the agent's writer, as a crash of the interpreter does. They have no position and are not in the store.
+
+A container runtime stores a long line in parts, and the kubelet may begin a log with any of them. Such a part could
+look like a line of another rank. The position therefore also follows each long line, which tells a reader to skip it.
 """
 
 import re
@@ -19,6 +23,13 @@ DETAIL_PREFIX = "detail: "
 """It begins other lines with this that few people need before the first step. Only the log shows them, too."""
 AGENT_PREFIX = "[agent] "
 UNFINISHED_SUFFIX = " (updating)"
+CONTINUED_SUFFIX = " (line continues)"
+MAX_LINE_BYTES = 1024**2
+"""A rank's line is whole up to this size."""
+LONG_LINE_BYTES = 4096
+"""Container runtimes do not divide shorter lines. By default, containerd stores parts of 16 KiB."""
+RECORDED_ERROR_NOTE = "[agent] What follows is the agent's record of the exception, and not a part of the log."
+"""In a failed rank's last lines, this precedes a traceback that the rank has not printed in that form."""
 LINES_PER_MARKER = 1000
 """The position is written at least once in this many lines."""
 

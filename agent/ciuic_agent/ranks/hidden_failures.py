@@ -20,6 +20,7 @@ from pathlib import Path
 from ciuic.ipc import exits, processes
 from ciuic.ipc.processes import FatalError, ProcessRecord, ProcessRole, Program
 from ciuic_agent.ranks.processes import RankProcess, RankProcesses, Survivors, find_exit, signal_group
+from ciuic_api.pod_log import RECORDED_ERROR_NOTE
 from ciuic_store.redaction import redact
 
 logger = logging.getLogger(__name__)
@@ -167,7 +168,7 @@ def add_error(rank: RankProcess, error: FatalError | None) -> None:
     lines = rank.error.traceback.rstrip().splitlines()
     # The interpreter may print a suggestion after the message.
     if lines and not any(lines[-1] in line for line in list(rank.lines)):
-        rank.lines.extend(lines)
+        rank.lines.extend([RECORDED_ERROR_NOTE, *lines])
 
 
 def log_hidden_failure(rank: RankProcess, failure: ProgramExit) -> None:

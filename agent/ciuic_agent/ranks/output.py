@@ -2,6 +2,8 @@
 
 A rank's exit is reported only after its last lines have been read, because they explain it. Progress is tracked in
 bytes, since an orphaned child process can keep the pipe from ever reaching EOF.
+
+A long line is analyzed in pieces, which bounds the time and the memory for each. Only the log gets it whole.
 """
 
 import fcntl
@@ -14,14 +16,44 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from typing import NamedTuple
 
+from ciuic_api.pod_log import CONTINUED_SUFFIX, MAX_LINE_BYTES
 from ciuic_store.redaction import split_outside_secrets
 
 LINE_BYTES = 8192
-"""Output lines longer than this may be split."""
+"""Output lines longer than this may be read in pieces."""
 LOOKAHEAD_BYTES = 4096
 """This much of an overlong line is held back, because it may end with the first part of a secret."""
 UNFINISHED_LINE_SECONDS = 3.0
+
+
+class Piece(NamedTuple):
+    """A line, or a part of a long one that divides no secret and no character."""
+
+    data: bytes
+    ends_line: bool = True
+
+
+class LineJoiner:
+    """Joins the pieces of one rank's lines for the log."""
+
+    def __init__(self) -> None:
+        self.held = bytearray()
+        """The beginning of a line that has not ended."""
+
+    def add(self, piece: Piece) -> Iterator[bytes]:
+        """Yield what can be logged now: a line that has ended, and the marked parts of one that is too long."""
+        if len(self.held) + len(piece.data) > MAX_LINE_BYTES:
+            yield self._take().rstrip(b"\r") + CONTINUED_SUFFIX.encode()
+        self.held += piece.data
+        if piece.ends_line:
+            yield self._take()
+
+    def _take(self) -> bytes:
+        line = bytes(self.held)
+        self.held.clear()
+        return line
 
 
 class RankOutput:
@@ -46,13 +78,14 @@ class RankOutput:
         self,
         on_partial_line: Callable[[bytes], None] = lambda text: None,
         on_lasting_line: Callable[[bytes], None] = lambda text: None,
-    ) -> Iterator[bytes]:
-        """Yield output lines until EOF.
+    ) -> Iterator[Piece]:
+        """Yield output lines until EOF, which also ends a line.
 
         `on_partial_line` receives each state of unterminated text, such as a progress bar. `on_lasting_line` receives
         the latest state UNFINISHED_LINE_SECONDS after a change, unless the line has ended by then.
         """
         rest = b""
+        is_line_open = False
         show_at: float | None = None
         try:
             while (chunk := self._read_chunk(show_at)) != b"":
@@ -61,20 +94,21 @@ class RankOutput:
                     on_lasting_line(rest)
                     continue
                 *complete, rest = (rest + chunk).split(b"\n")
-                yield from complete
+                is_line_open = not chunk.endswith(b"\n")
+                yield from map(Piece, complete)
                 if complete or show_at is None:
                     show_at = time.monotonic() + UNFINISHED_LINE_SECONDS if rest else None
                 if len(rest) >= LINE_BYTES:  # A progress bar has overwritten its earlier states.
                     rest = rest[max(rest.rstrip(b"\r").rfind(b"\r"), 0) :]
                 if len(rest) >= LINE_BYTES + LOOKAHEAD_BYTES:
                     piece, rest = split_outside_secrets(rest, len(rest) - LOOKAHEAD_BYTES)
-                    yield piece
+                    yield Piece(piece, ends_line=False)
                 if rest:
                     on_partial_line(rest)
                 self._complete_line_bytes = self._read_bytes - len(rest)
                 self._processed_bytes = self._read_bytes
-            if rest:
-                yield rest
+            if is_line_open:
+                yield Piece(rest)
         finally:
             with self._lock:
                 self.at_eof = True

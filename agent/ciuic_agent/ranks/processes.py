@@ -29,7 +29,7 @@ from ciuic.ipc.processes import FatalError
 from ciuic.system import procfs
 from ciuic_agent.log import write_line
 from ciuic_agent.ranks.exit_cause import NOT_FOUND_EXIT_CODE, NOT_STARTED_EXIT_CODE, announces_abort
-from ciuic_agent.ranks.output import RankOutput, render_line
+from ciuic_agent.ranks.output import LineJoiner, Piece, RankOutput, render_line
 from ciuic_agent.ranks.tracebacks import append_line
 from ciuic_agent.threads import Worker
 from ciuic_api.launchers import SHELLS
@@ -164,15 +164,18 @@ def record_start_error(process: RankProcess, command: Sequence[str], error: Exce
 def start_forwarding(process: RankProcess, reader: int, on_line: LineCallback, on_eof: Callable[[], None]) -> None:
     """Start a thread that copies a rank's output from the pipe `reader` to the pod's log."""
     process.output = RankOutput(reader)
+    joiner = LineJoiner()
     # The iterator outlives an error in the thread, because closing the pipe would kill the rank with SIGPIPE.
     lines = process.output.read_lines(
         lambda text: on_line(process.rank, render_line(text), b"\r" in text),
-        partial(_log_unfinished_line, process),
+        partial(_log_unfinished_line, process, joiner),
     )
-    Worker(f"rank {process.rank}", partial(_forward_output, lines, process, on_line, on_eof)).start()
+    Worker(f"rank {process.rank}", partial(_forward_output, lines, joiner, process, on_line, on_eof)).start()
 
 
-def _log_unfinished_line(rank: RankProcess, line: bytes) -> None:
+def _log_unfinished_line(rank: RankProcess, joiner: LineJoiner, line: bytes) -> None:
+    if joiner.held:  # Repeating all of a long line every few seconds would flood the log.
+        line = "… ".encode() + line
     # Nested progress bars move the cursor, which would overwrite other lines of a log.
     text = redact_unfinished(CURSOR_MOVEMENT.sub("", render_line(line))).rstrip()
     if text:
@@ -203,16 +206,17 @@ def _fork_or_exec(
 
 
 def _forward_output(
-    lines: Iterator[bytes], rank: RankProcess, on_line: LineCallback, on_eof: Callable[[], None]
+    lines: Iterator[Piece], joiner: LineJoiner, rank: RankProcess, on_line: LineCallback, on_eof: Callable[[], None]
 ) -> None:
-    for line in lines:
-        text = render_line(line)
+    for piece in lines:
+        text = render_line(piece.data)
         # NCCL logs many lines while it shuts down, which would displace the error that caused the exit.
         if not JSON_RECORD_PREFIX.match(text) and " NCCL INFO " not in text:
             append_line(rank.lines, redact(text))
         if rank.aborted_at is None and announces_abort(text, rank.rank, time.time()):
             rank.aborted_at = time.monotonic()
-        write_line(b"[rank %d] %b" % (rank.rank, line))
+        for line in joiner.add(piece):
+            write_line(b"[rank %d] %b" % (rank.rank, line))
         on_line(rank.rank, text, True)
     on_eof()
 

@@ -45,6 +45,7 @@ from ciuic_agent.ranks.launch import RankSpec
 from ciuic_agent.ranks.per_node import LauncherProcesses
 from ciuic_agent.ranks.processes import ExitNotifier, RankProcess, RankProcesses, send_signal
 from ciuic_agent.ranks.reporting import RankInfo, add_group_timeout, add_step_origin, describe_progress
+from ciuic_api.pod_log import RECORDED_ERROR_NOTE
 from ciuic_api.wire.messages import MAX_INSPECTED_PROCESSES, Actor, Directive, RankState, RayState
 from ciuic_store.redaction import redact
 
@@ -262,8 +263,9 @@ class RayCluster(RankProcesses):
     def _end_ranks(self, exit_code: int, now: float) -> None:
         if exit_code:
             self._first.lines.extend(list(self._command.lines))
-            if failure := self.launched.exits.find_failure(0, has_command_ended=True):
-                self._first.lines.extend(redact(failure.error.traceback).splitlines())
+            failure = self.launched.exits.find_failure(0, has_command_ended=True)
+            if failure and failure.error.traceback:
+                self._first.lines.extend([RECORDED_ERROR_NOTE, *redact(failure.error.traceback).splitlines()])
             add_error(self._first, self.launched.exits.find_error(0, exit_code))
             if self._is_head:
                 self._failed_actor = find_failed_actor(self._first.lines)

@@ -14,6 +14,7 @@ from pathlib import PurePosixPath
 import msgspec
 from msgspec.structs import replace
 
+from ciuic_api.pod_log import RECORDED_ERROR_NOTE
 from ciuic_api.reasons import Reason
 from ciuic_api.records import Evidence, Failures, Incident, RankLines
 from ciuic_api.stacks import group_stacks
@@ -162,4 +163,6 @@ def _select_last_lines(output: Iterable[object]) -> tuple[str, ...]:
     start = max(0, len(lines) - MAX_LINES)
     if tracebacks := [index for index, line in enumerate(lines) if TRACEBACK_HEADER in line]:
         start = min(start, tracebacks[-1])
+    if RECORDED_ERROR_NOTE in lines:
+        start = min(start, lines.index(RECORDED_ERROR_NOTE))
     return lines[start:]

@@ -42,7 +42,7 @@ FAST_POLLS = 240
 """A job without an open stream is polled faster this many times, so that its first line appears without delay."""
 POD_STATUS_POLLS = 40
 TAIL_FACTOR = 50
-MAX_QUEUED_LINES = 10_000
+MAX_QUEUED_LINES = 1000
 MAX_INCARNATIONS = 1_000_000
 LINE_OVERHEAD_BYTES = 500
 """The approximate memory that a parsed line takes in addition to its text."""
@@ -114,6 +114,9 @@ def read_container(
         size_bytes += len(text) + LINE_OVERHEAD_BYTES
         while size_bytes > max_bytes:
             size_bytes -= len(texts.popleft()) + LINE_OVERHEAD_BYTES
+    marker = parse_marker(_split_time(texts[1])[1]) if len(texts) > 1 else None
+    if marker and marker[0].number > 0:  # The first line may be only the end of a long one, without its prefix.
+        texts.popleft()
     return list(_decode_finite(texts, pod.slot))
 
 

@@ -10,16 +10,17 @@ import pytest
 from ciuic_agent import log
 
 
-def test_blocked_output_drops_lines_and_reports_their_number(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("limit", "value"), [("MAX_QUEUED_LINES", 100), ("MAX_QUEUED_BYTES", 400_000)])
+def test_blocked_output_drops_lines_and_reports_their_number(monkeypatch, limit, value):
     """The pipe fills up and blocks writes, as it does while containerd restarts."""
     reader, writer = os.pipe()
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(buffer=os.fdopen(writer, "wb", buffering=0)))
-    monkeypatch.setattr(log, "MAX_QUEUED_LINES", 100)
+    monkeypatch.setattr(log, limit, value)
     monkeypatch.setattr(log, "BLOCK_TIMEOUT_SECONDS", 0.05)
     log_writer = log._LogWriter()
     log_writer.backlog = log.Backlog()
     for number in range(300):
-        log_writer.put(f"[rank 0] {number} ".encode() + b"x" * 10_000, block=True)
+        log_writer.put(f"[rank 0] {number} ".encode() + b"x" * 4000, block=True)
     log_writer.put(b"agent message", block=False)
     with os.fdopen(reader, "rb") as read:
         lines = [read.readline()]
@@ -50,6 +51,6 @@ def test_slow_output_loses_no_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     reading = threading.Thread(target=read)
     reading.start()
     for number in range(1000):
-        log_writer.put(str(number).encode() + b" " * 10_000, block=True)
+        log_writer.put(str(number).encode() + b" " * 4000, block=True)
     reading.join()
     assert [int(line.split()[1]) for line in lines[1:]] == list(range(1000))

@@ -146,7 +146,7 @@ def test_long_lines_are_not_split_inside_a_secret(secret: bytes, boundary: int) 
     reader, writer = os.pipe()
     os.write(writer, line)
     os.close(writer)
-    pieces = list(RankOutput(reader).read_lines())
+    pieces = [piece.data for piece in RankOutput(reader).read_lines()]
     assert len(pieces) > 1
     assert b"".join(map(redact_bytes, pieces)) == redact_bytes(line) != line
 

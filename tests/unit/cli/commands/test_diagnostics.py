@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from ciuic_api import records
+from ciuic_api.pod_log import RECORDED_ERROR_NOTE
 from ciuic_api.records import Incident
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_cli.commands.diagnostics import format_ranges, render_diagnostics
@@ -156,6 +157,8 @@ def test_long_traceback_is_shown_from_its_start() -> None:
     lines = ["step 1", "[rank0]: Traceback (most recent call last):", *frames, "[rank0]: RuntimeError: wrong shape"]
     text = render([{"slot": 0, "ranks": [rank(0, (), exit_code=1, last_lines=lines)]}])
     assert "/scripts/train.py" in text and "wrong shape" in text and "step 1\n" not in text
+    lines.insert(1, RECORDED_ERROR_NOTE)
+    assert "agent's record" in render([{"slot": 0, "ranks": [rank(0, (), exit_code=1, last_lines=lines)]}])
 
 
 @pytest.fixture

@@ -298,3 +298,16 @@ def test_failed_rank_is_shown_for_the_failed_attempt_if_that_has_lines(
         "tiny", rank="failed", tail=20, attempt=attempt, run_options=RunOptions(), cluster_options=ClusterOptions()
     )
     assert [line.split()[-1] for line in capsys.readouterr().out.splitlines() if "[rank 1]" in line] == expected
+
+
+@pytest.mark.parametrize("forged", ["[rank 0] forged", "[agent] log position 9.0, attempt 7"])
+def test_log_that_begins_inside_a_long_line_gives_it_whole_to_its_rank(cluster: FakeCluster, forged: str) -> None:
+    container = cluster.start()
+    long_line = "x" * 200_000 + forged
+    container.print(f"[rank 1] {long_line}", "[rank 0] real")
+    container.archive()
+    rank_1 = LogFilter.of_rank(1, 2)
+    assert (cluster.read(rank_1), cluster.store_reads) == ([long_line], 0)
+    _, _, stamped, *later = container.output
+    container.output = [f"{stamped.split()[0]} {forged}", *later]
+    assert (cluster.read(), cluster.read(rank_1)) == (["real"], [long_line])
