@@ -42,6 +42,12 @@ def check_layout(page, screenshots, name):
         page.dispatch_event("#language", "click")
 
 
+def record_incident(cluster, incident):
+    failures = records.Failures((incident,))
+    path = f"{JOBS}/namespaces/research/{records.RECORD_PLURAL}/moe-236b.{records.RecordKind.FAILURES}"
+    cluster.objects[path] = records.build_record("research", *["moe-236b"] * 2, records.RecordKind.FAILURES, failures)
+
+
 def is_in_box(row):
     """Return whether a row of a log is in the part to which its box is scrolled."""
     return row.evaluate("""(row) => {
@@ -129,9 +135,7 @@ def test_failure_across_nodes_opens_at_the_traceback(page, url, cluster, screens
         records.RankLines(SUSPECT, (*steps[:10], *traceback, *steps[10:])),
         records.RankLines(0, (*steps, "w" * MAX_OUTPUT_LINE_CHARACTERS)),
     )
-    failures = records.Failures((replace(incident, evidence=replace(incident.evidence, pods=127, output=output)),))
-    path = f"{JOBS}/namespaces/research/{records.RECORD_PLURAL}/moe-236b.{records.RecordKind.FAILURES}"
-    cluster.objects[path] = records.build_record("research", *["moe-236b"] * 2, records.RecordKind.FAILURES, failures)
+    record_incident(cluster, replace(incident, evidence=replace(incident.evidence, pods=127, output=output)))
     page.goto(f"{url}research/moe-236b/failures/3")
     expect(page.locator(".stats")).to_contain_text(f"Rank {SUSPECT}on node gpu-064")
     expect(page.locator(".stack strong")).to_contain_text([f"Rank {SUSPECT}", "1,023 ranks"])
@@ -143,3 +147,13 @@ def test_failure_across_nodes_opens_at_the_traceback(page, url, cluster, screens
     check_layout(page, screenshots, "failure-nodes")
     page.get_by_role("link", name="Current log").first.click()
     expect(page.get_by_role("heading", name="moe-236b-64-0")).to_be_visible()
+
+
+def test_search_finds_any_text_in_a_very_long_line(page, url, pod):
+    line = "x" * 200_000 + " ".join(f"id{number:05d}z" for number in range(6000))
+    pod.print(f"[rank 0] {line}")
+    page.goto(f"{url}{LOGS}/0?search=id01672z")
+    expect(page.locator("#log mark")).to_have_text(["id01672z"])
+    search(page, "x")
+    expect(page.locator("#log mark")).to_have_count(1000)
+    assert page.locator(ROWS).all_text_contents() == [line]

@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from ciuic_api.pod_log import RECORDED_ERROR_NOTE
 from ciuic_api.records import Evidence
 from ciuic_api.terminal import remove_controls
 from ciuic_api.wire.messages import MAX_OUTPUT_LINE_CHARACTERS
@@ -28,6 +29,7 @@ def describe_failure(cluster: Cluster, name: str, attempt: str) -> Json:
         "job": serialize_job(summary),
         "incident": describe_incident(incident, summary),
         "evidence": incident.evidence and _prepare_evidence(incident.evidence),
+        "recorded_error_note": RECORDED_ERROR_NOTE,
         "attempts": [each.attempt for each in incidents],
         "next": advice.suggest_for_incident(summary, incident, incidents, table, cluster.options),
         "records_error": records_error,

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { MISSING, ago, dateTime, duration, explain, integer, ranges, t } from "./format.js";
 import { renderLogBox } from "./logs.js";
-import { OUTCOME_TONES, card, empty, formatRemedy, formatResume, jobLink, pill, recordsNotice, stackedBar, stat, suggestion, sum } from "./widgets.js";
+import { OUTCOME_TONES, card, empty, formatRemedy, formatResume, jobLink, pill, prose, recordsNotice, stackedBar, stat, suggestion, sum } from "./widgets.js";
 
 const LIBRARY_FRAME = /^(torch|deepspeed|transformers|accelerate|distributed|nn|runtime|autograd|lib|python3[.\d]*|site-packages|<frozen)\b/;
 const TRACEBACK = "Traceback (most recent call last):";
@@ -29,17 +29,18 @@ function renderStack(group, incident) {
   );
 }
 
-/** The box opens at the last traceback, or else at its end. */
-function renderLastLines({ rank, lines }, job, incident) {
-  const start = lines.findLastIndex((line) => line.includes(TRACEBACK));
-  const rows = lines.map((line, index) => h(index === start ? "div.start" : "div", line || " "));
+/** The box opens at the agent's record of the exception, or else at the last traceback, or else at its end. */
+function renderLastLines({ rank, lines }, { job, incident, recorded_error_note: note }) {
+  const start = lines.includes(note) ? lines.lastIndexOf(note) : lines.findLastIndex((line) => line.includes(TRACEBACK));
+  const rows = lines.map((line, index) => h(index === start ? "div.start" : "div", line === note ? h("strong", t("lastLines.recorded")) : line || " "));
   return card(t("lastLines", { rank }), h("a", { href: jobLink(job, "logs", rank) }, t("currentLog")),
     renderLogBox(`output-${incident.attempt}-${rank}`, rows, true),
     lines.some((line) => line.endsWith("…")) && h("p.footnote", t("lastLines.cut")),
   );
 }
 
-function renderEvidence({ job, incident, evidence }) {
+function renderEvidence(data) {
+  const { job, incident, evidence } = data;
   if (!evidence?.stacks.length && !evidence?.output.length) {
     const help = incident.outcome === "stalled" ? "evidence.collecting" : "evidence.emptyHelp";
     return h("div.card", empty(t("evidence.empty"), t(help)));
@@ -49,7 +50,7 @@ function renderEvidence({ job, incident, evidence }) {
     evidence.omitted_ranks > 0 && h("p.footnote", t("stacks.omitted", { count: evidence.omitted_ranks })),
     evidence.pods < job.nodes && h("p.footnote", t("stacks.missing", { count: evidence.pods, total: job.nodes })),
   );
-  return [stacks, evidence.output.map((output) => renderLastLines(output, job, incident))];
+  return [stacks, evidence.output.map((output) => renderLastLines(output, data))];
 }
 
 function renderStats({ incident }) {
@@ -71,7 +72,7 @@ export function renderFailure(data) {
   const neighbor = (offset, key) => attempts[position + offset] != null && h("a", { href: jobLink(job, "failures", attempts[position + offset]) }, t(key));
   const stages = Object.entries(incident.stages).map(([stage, seconds], index) => [index, t(`stage.${stage}`), seconds]);
   const remedy = formatRemedy(incident.outcome === "fatal" ? (job.problem ?? incident) : incident);
-  const steps = next.map((step) => h("li", h("p", t(`next.${step.kind}`, step), step.kind === "fix" && ` ${explain(step.reason)}`), suggestion(step)));
+  const steps = next.map((step) => h("li", h("p", t(`next.${step.kind}`, step), step.kind === "fix" && prose(` ${explain(step.reason)}`)), suggestion(step)));
   return [
     h("div.heading",
       h("h1", incident.reason),
@@ -80,12 +81,12 @@ export function renderFailure(data) {
       attempts.length > 1 && h("nav.choices", { "aria-label": t("failures") }, neighbor(-1, "earlier"), neighbor(1, "later")),
     ),
     h("div.page", recordsNotice(data.records_error)),
-    card(t("whatHappened"), null, h("p.lead", incident.cause), h("p.muted", explain(incident.reason)), incident.false_positive && h("p", t("falsePositive"))),
+    card(t("whatHappened"), null, h("p.lead", prose(incident.cause)), h("p.muted", prose(explain(incident.reason))), incident.false_positive && h("p", t("falsePositive"))),
     renderStats(data),
     h("div.columns",
       h("div.page", renderEvidence(data)),
       h("div.page",
-        card(t("whatNext"), null, remedy && h("p", remedy), h("ul.steps", steps)),
+        card(t("whatNext"), null, remedy && h("p", prose(remedy)), h("ul.steps", steps)),
         stages.length > 0 && card(t("stages"), h("span.muted", duration(sum(Object.values(incident.stages)))), stackedBar(stages)),
       ),
     ),

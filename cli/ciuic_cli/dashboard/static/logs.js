@@ -5,9 +5,10 @@ import { h } from "./dom.js";
 import { dateTime, integer, t } from "./format.js";
 import { request } from "./requests.js";
 import { getOption, state, update } from "./state.js";
-import { card, empty, pageLink } from "./widgets.js";
+import { card, empty, pageLink, prose } from "./widgets.js";
 
 const MAX_SHOWN_LINES = 4000;
+const MAX_MARKS = 1000; // A long line can have more matches than a call takes arguments.
 const GAP = { notice: true };
 const openedBoxes = new WeakSet();
 let showsAgentLines = true;
@@ -86,7 +87,9 @@ export function rememberLogScroll() {
 
 function markMatches(text, search) {
   const pattern = new RegExp(`(${search.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")})`, "i");
-  return text.split(pattern).map((part, index) => (index % 2 ? h("mark", part) : part));
+  const parts = text.split(pattern);
+  const unmarked = parts.splice(2 * MAX_MARKS).join("");
+  return [...parts.map((part, index) => (index % 2 ? h("mark", part) : part)), unmarked];
 }
 
 function renderLines({ log, error }) {
@@ -112,12 +115,12 @@ function renderLines({ log, error }) {
 /** Say what is shown, and what could not be read. */
 function renderNotes({ log, error, readAt }) {
   const banner = (tone, title, ...details) => h(`div.banner.${tone}`, { role: "alert" }, h("div", h("strong", title), details));
-  const explain = (message) => [h("p.message", message), getPage() && h("p", h("button", { onclick: () => openLog({}) }, t("logs.readAgain")))];
+  const explain = (message) => [h("p.message", prose(message)), getPage() && h("p", h("button", { onclick: () => openLog({}) }, t("logs.readAgain")))];
   const search = getSearch();
   return h("div.log-notes",
     error && banner("bad", t(`error.${error.kind}`), explain(error.message)),
     log?.problem && banner("warn", t("logs.unreadable"), explain(log.problem)),
-    log?.stopped_at != null && banner("warn", t("logs.stopped", { time: dateTime(log.stopped_at) }), h("p", t("logs.stoppedHelp"))),
+    log?.stopped_at != null && banner("warn", t("logs.stopped", { time: dateTime(log.stopped_at) }), h("p", prose(t("logs.stoppedHelp")))),
     log && search && h("p.muted.message", t("logs.searched", { search, time: dateTime(readAt) })),
     log?.pod && !getPage() && h("p.muted", t("logs.onlyNewest")),
   );

@@ -16,8 +16,13 @@ export const jobTone = (job) => (isStalled(job) || job.is_blocked ? "bad" : (STA
 export const listWarnings = (job) => job.other_warnings;
 export const pill = (tone, text) => h(`span.pill.${tone}`, text);
 export const statePill = (job) => pill(jobTone(job), t(`state.${isStalled(job) ? "Stalled" : (job.state ?? "Unknown")}`));
-export const empty = (title, ...details) => h("div.empty", h("strong", title), details.map((detail) => h("div", detail)));
+export const empty = (title, ...details) => h("div.empty", h("strong", title), details.map((detail) => h("div", typeof detail === "string" ? prose(detail) : detail)));
 export const sum = (values) => values.reduce((total, value) => total + value, 0);
+
+/** A message, with the parts between backticks as code. All parts become text nodes. */
+export function prose(message) {
+  return (message || "").split(/(?<![\w`])`([^`\n]+)`(?![\w`])/).map((part, index) => (index % 2 ? h("code", part) : part));
+}
 
 export function card(title, tools, ...children) {
   return h("section.card", h("header", h("h2", title), tools && h("div.tools", tools)), children);
@@ -104,5 +109,5 @@ export function formatLocation({ rank, slot, node }) {
 }
 
 export function recordsNotice(message) {
-  return message && h("div.banner.warn", h("div", h("strong", t("records.forbidden")), h("p.message", message)));
+  return message && h("div.banner.warn", h("div", h("strong", t("records.forbidden")), h("p.message", prose(message))));
 }

@@ -61,6 +61,7 @@ export const TEXTS = {
   "process.Z": ["zombie", "僵尸进程"],
   lastLines: ["Last lines of rank {rank}", "Rank {rank} 的最后几行日志"],
   "lastLines.cut": ["Long lines are cut at “…”. The log has them in full.", "过长的行在“…”处截断，完整内容见日志。"],
+  "lastLines.recorded": ["What follows is the agent's record of the exception, and not a part of the log.", "以下是 agent 记录的异常，并非日志内容。"],
   currentLog: ["Current log", "当前日志"],
   "evidence.empty": ["No stack traces or log lines", "没有调用栈或日志"],
   "evidence.collecting": ["The pods are collecting them. This takes a few seconds.", "Pod 正在收集，需要几秒钟。"],
