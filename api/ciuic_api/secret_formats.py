@@ -32,7 +32,7 @@ TOKEN_FORMATS = (
 URL_PASSWORD = re.compile(r'://[^\s/:"]*:([^\s/"]+)@')
 
 _SECRET_NAME = re.compile(
-    r"((?<![BE]OS_)(?<!PAD_)(?<!UNK_)TOKEN|SECRET|PASSWORD|PASSWD|(API|ACCESS|SECRET|PRIVATE|WANDB)_?KEY)\Z",
+    r"((?<!(?<![A-Z])(?:BOS|EOS|PAD|UNK)_)TOKEN|SECRET|PASSWORD|PASSWD|(API|ACCESS|SECRET|PRIVATE|WANDB)_?KEY)\Z",
     re.IGNORECASE,
 )
 _SETTING = re.compile(r"[^=]*=(|0|1|true|false)|[^=]*TOKEN=([\d.]{1,9}|[<\[].*)", re.IGNORECASE)

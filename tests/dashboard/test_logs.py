@@ -1,12 +1,14 @@
 """Tests the log view and the failure page in Chromium with synthetic jobs."""
 
 from unittest.mock import Mock
+from urllib.parse import urljoin
 
 import pytest
 from msgspec.structs import replace
 from playwright.sync_api import Page, expect
 
 from ciuic_api import records
+from ciuic_api.pod_log import RECORDED_ERROR_NOTE
 from ciuic_api.wire.messages import MAX_OUTPUT_LINE_CHARACTERS
 from ciuic_cli.dashboard import logs, runs
 from deepseekjob.cluster.kube import JOBS
@@ -157,3 +159,19 @@ def test_search_finds_any_text_in_a_very_long_line(page, url, pod):
     search(page, "x")
     expect(page.locator("#log mark")).to_have_count(1000)
     assert page.locator(ROWS).all_text_contents() == [line]
+
+
+def test_failure_is_explained_in_chinese_with_code_and_a_marked_record(page, url, cluster, screenshots):
+    (incident,) = read_failures(cluster, cluster.get_job("moe-236b")).incidents
+    output = (records.RankLines(SUSPECT, ("use `rich`", RECORDED_ERROR_NOTE, "Traceback (most recent call last):")),)
+    problem = incident.problem | {"cause": f"Set `{MARKUP}`, not `a' or `b'.".ljust(2000)}  # The longer cause wins.
+    record_incident(cluster, replace(incident, problem=problem, evidence=replace(incident.evidence, output=output)))
+    page.goto(f"{url}research/moe-236b")
+    expect(page.locator(".incidents code")).to_have_text([MARKUP])
+    page.click("#language")
+    explanation = page.request.get(urljoin(url, "/static/reasons.json")).json()[problem["reason"]]["cause"]["zh"]
+    expect(page.locator(".incidents")).to_contain_text(explanation.replace("`", ""))
+    page.screenshot(path=screenshots / "failure-card-zh.png", full_page=True)
+    page.locator(".incidents a").first.click()
+    expect(page.locator(".lead")).to_have_text(f"Set {MARKUP}, not `a' or `b'.")
+    expect(page.locator("pre.log div")).to_contain_text(["use `rich`", "以下是 agent 记录的异常", "Traceback"])

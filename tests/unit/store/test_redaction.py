@@ -73,6 +73,7 @@ def test_secrets_and_url_credentials_are_masked(secrets: list[str], text: str, e
         ("+ export DB_PASSWORD='{}' RATE=2", 'pa$$ "word'),
         ("+ python train.py --lr 0.000125 --api-key {} --steps 9", "0123abcd"),
         ("+ python train.py --hf-token={}", "0123abcd"),
+        ("+ export SPLUNK_TOKEN={}", "0123abcd"),
         ("Command '['false', '--db_password', '{}']' returned", "0123abcd"),
         ("+ curl -H 'Authorization: Bearer {}' https://host", "abcd.0123abcd-efgh"),
         ("OPTIONS=--env=TRACKER_API_KEY={} python", "0123abcd"),

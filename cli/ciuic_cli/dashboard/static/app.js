@@ -10,7 +10,7 @@ import { renderList } from "./list.js";
 import { loadLog, rememberLogScroll } from "./logs.js";
 import { forgetStoreResponses, request, requestOnce, requestSection } from "./requests.js";
 import { PAGE_DEFAULTS, state, update } from "./state.js";
-import { command, empty, pageLink } from "./widgets.js";
+import { command, empty, pageLink, prose } from "./widgets.js";
 
 const POLL_MILLISECONDS = 3000;
 const LIST_POLL_MILLISECONDS = 5000;
@@ -120,7 +120,7 @@ function renderHeader() {
 function renderError({ kind = "server", message }) {
   const { section, namespace, name } = state.route;
   const needsLaunch = ["token", "noToken", "server"].includes(kind);
-  const details = needsLaunch ? command(`${state.isLocal ? "deepseekjob" : "kubectl deepseek"} dashboard`) : h("p.message", message);
+  const details = needsLaunch ? command(`${state.isLocal ? "deepseekjob" : "kubectl deepseek"} dashboard`) : h("p.message", prose(message));
   const mayBeDeleted = kind === "notFound" && section === "jobs" && name;
   const archive = mayBeDeleted && h("a", { href: `#/runs/${namespace}?filter=${name}` }, t("archive.find"));
   return h("div.card", { role: "alert" }, empty(t(`error.${kind}`), t(`error.${kind}.help`), details, archive));

@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { MISSING, dateTime, isFromLog, number, stepText, t } from "./format.js";
 import { request, requestOnce, requestSection } from "./requests.js";
 import { getOption, setOptions, state } from "./state.js";
-import { MAX_COMPARED, card, choices, empty, formatDevices, statePill, table } from "./widgets.js";
+import { MAX_COMPARED, card, choices, empty, formatDevices, prose, statePill, table } from "./widgets.js";
 
 /** These facts of a run get a column too if they differ. */
 const FACTS = { devices: formatDevices, image: (run) => run.image, owner: (run) => run.owner };
@@ -72,7 +72,7 @@ function renderTable({ runs, columns, error }, lines, metric) {
   return h("div.card.flush.compared",
     table(headings, runs.map((entry, index) => renderRow(entry, lines[index].label, index, metric, differences))),
     columns?.length === 0 && h("p.footnote", t("compare.same")),
-    [...messages].map((message) => h("p.footnote.message.alarm", message)),
+    [...messages].map((message) => h("p.footnote.message.alarm", prose(message))),
   );
 }
 

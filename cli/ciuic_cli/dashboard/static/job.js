@@ -8,7 +8,7 @@ import { renderRanks } from "./ranks.js";
 import { state } from "./state.js";
 import {
   OUTCOME_TONES, card, empty, formatLocation, formatRemedy, isActive, isStalled, jobLink, jobTone, listWarnings, pill, progressBar,
-  formatResume, formatStep, pageLink, recordsNotice, renderRunFacts, stackedBar, stat, statePill, suggestion, sum, table,
+  formatResume, formatStep, pageLink, prose, recordsNotice, renderRunFacts, stackedBar, stat, statePill, suggestion, sum, table,
 } from "./widgets.js";
 
 // The color of each cause. A stall keeps its color when it ends.
@@ -18,9 +18,9 @@ function renderBanner(tone, problem, step, link) {
   const [location, remedy] = [formatLocation(problem), formatRemedy(problem)];
   return h(`div.banner.${tone}`,
     h("div.grow",
-      h("div", h("strong", problem.reason), " ", problem.cause),
-      h("p.message", [location, explain(problem.reason)].filter(Boolean).join(" · ")),
-      remedy && h("p", remedy),
+      h("div", h("strong", problem.reason), " ", prose(problem.cause)),
+      h("p.message", prose([location, explain(problem.reason)].filter(Boolean).join(" · "))),
+      remedy && h("p", prose(remedy)),
       suggestion(step),
     ),
     link,
@@ -59,10 +59,15 @@ function renderStats({ job, history }) {
   );
 }
 
+/** A cause exists only in English, so other languages also get the explanation of its reason. */
+function renderCause(reason, cause) {
+  return [state.language !== "en" && h("div.message", prose(explain(reason))), h("div.clamp", { title: cause }, prose(cause))];
+}
+
 /** A stall that a later incident of its attempt has replaced has no page, because its stack traces are not kept. */
 function renderEarlierStall({ time, cause }, incident) {
   return h("li", h("a",
-    h("div.grow", h("b", "NoProgress"), h("div.clamp", { title: cause }, cause), h("div.small.muted", `${dateTime(time)} · ${t("attempt", incident)}`)),
+    h("div.grow", h("b", "NoProgress"), renderCause("NoProgress", cause), h("div.small.muted", `${dateTime(time)} · ${t("attempt", incident)}`)),
     pill("neutral", t("stallEnded")),
   ));
 }
@@ -73,7 +78,7 @@ function renderIncidents({ job, incidents }) {
       ? t("recoveredIn", { time: duration(sum(Object.values(incident.stages))) })
       : t(`outcome.${incident.outcome}`);
     const row = h("li", h("a", { href: jobLink(job, "failures", incident.attempt) },
-      h("div.grow", h("strong", incident.reason), " ", formatLocation(incident), h("div.clamp", { title: incident.cause }, incident.cause), h("div.small.muted", `${dateTime(incident.time)} · ${t("attempt", incident)}`)),
+      h("div.grow", h("strong", incident.reason), " ", formatLocation(incident), renderCause(incident.reason, incident.cause), h("div.small.muted", `${dateTime(incident.time)} · ${t("attempt", incident)}`)),
       pill(OUTCOME_TONES[incident.outcome], outcome),
     ));
     return [row, ...incident.earlier_stalls.toReversed().map((stall) => renderEarlierStall(stall, incident))];
@@ -107,7 +112,7 @@ function renderPreflight({ preflight }) {
     table(Object.keys(columns).map((column) => t(`column.${column}`)), entries.map((entry) => Object.values(columns).map((field) => entry[field]))),
   );
   const findings = (preflight.findings ?? []).map((finding) =>
-    h(`div.banner.${finding.severity === "Error" ? "bad" : "warn"}`, h("div", h("strong", finding.code), h("p.message", finding.message), h("p", finding.remedy))),
+    h(`div.banner.${finding.severity === "Error" ? "bad" : "warn"}`, h("div", h("strong", finding.code), h("p.message", prose(finding.message)), h("p", prose(finding.remedy)))),
   );
   const passed = Boolean(preflight.passedPodsHash);
   return [
@@ -157,7 +162,8 @@ export function renderArchivedRun(data) {
     h("div.heading", h("h1", run.name), statePill(run), h("span.muted.grow", facts.filter(Boolean).join(" · ")), h("nav.choices", { "aria-label": t("views") }, tabs)),
     renderRunFacts(run),
     h(`div.banner.${run.state === "Failed" ? "bad" : "neutral"}`, h("div.grow",
-      run.state === "Failed" && h("div.message", h("strong", run.reason), " ", run.message),
+      run.state === "Failed" && h("div.message", h("strong", run.reason), " ", prose(run.message)),
+      run.state === "Failed" && state.language !== "en" && h("div.message", prose(explain(run.reason))),
       h("div.message", t("archive.source", { uri: data.uri }), !run.state && ` ${t("archive.unknown")}`),
     )),
     view === "logs" ? renderLogs(data) : renderCharts(data),

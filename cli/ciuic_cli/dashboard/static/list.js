@@ -5,7 +5,7 @@ import { MISSING, age, ago, dateTime, duration, explain, integer, lossText, perc
 import { getOption, setOptions, state } from "./state.js";
 import {
   MAX_COMPARED, command, empty, formatDevices, formatLocation, isStalled, jobLink, listWarnings, pill, progressBar,
-  statePill, table,
+  prose, statePill, table,
 } from "./widgets.js";
 
 const GROUP_TONES = { attention: "bad", running: "good", waiting: "info", finished: "neutral" };
@@ -23,8 +23,8 @@ function renderStatus(job) {
     [failure.reason, formatLocation(failure), ago(failure.at)].filter(Boolean).join(" · "),
   );
   return h("div.status",
-    !isRoutine && h("div", h("strong", job.reason), state.language === "zh" && ` ${explain(job.reason)}`),
-    !isRoutine && h("div.cause", job.problem?.cause ?? job.message),
+    !isRoutine && h("div", h("strong", job.reason), state.language === "zh" && prose(` ${explain(job.reason)}`)),
+    !isRoutine && h("div.cause", prose(job.problem?.cause ?? job.message)),
     listWarnings(job).map((warning) => h("span", { title: warning.cause }, pill("warn", [warning.reason, formatLocation(warning)].filter(Boolean).join(" · ")))),
     isStalled(job) ? h("div", h("a", { href: jobLink(job, "failures", job.attempt) }, t("viewStacks"))) : failureLink && h("div.small", failureLink),
   );
@@ -95,13 +95,13 @@ function renderDeletedRow(run) {
     statePill(run),
     h("span.figure", stepText(run)),
     renderOrigin(run),
-    h("div.status", run.state === "Failed" && h("div.cause", run.message), h("span.small.muted", t("archive.lastSeen", { time: dateTime(run.updated) }))),
+    h("div.status", run.state === "Failed" && h("div.cause", prose(run.message)), h("span.small.muted", t("archive.lastSeen", { time: dateTime(run.updated) }))),
   ];
 }
 
 function renderDeletedJobs(archive, namespace) {
   if (!archive) return empty(t("loading"), t("store.slow"));
-  if (archive.error) return empty(t(`error.${archive.error.kind}`), h("p.message", archive.error.message), t(`error.${archive.error.kind}.help`));
+  if (archive.error) return empty(t(`error.${archive.error.kind}`), h("p.message", prose(archive.error.message)), t(`error.${archive.error.kind}.help`));
   const withStore = command(state.isLocal ? "deepseekjob dashboard --store DIRECTORY" : `kubectl deepseek dashboard -n ${namespace} --store s3://BUCKET/PREFIX`);
   if (!archive.stores.length) return empty(t("archive.noStore"), t("archive.noStoreHelp"), withStore);
   return [
