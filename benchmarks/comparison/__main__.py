@@ -65,7 +65,7 @@ def measure(row: Row, schedule: Schedule, *, has_faults: bool) -> Run:
     status = runner.run_job(row, schedule, REPORTS / f"{name}.log", has_faults=has_faults)
     run = Run(
         row=row.name,
-        has_faults=has_faults,
+        fault_steps=schedule.fault_steps if has_faults else {},
         date=f"{datetime.now(UTC):%Y-%m-%d}",
         commit=commit,
         machine=describe_machine(),
@@ -97,4 +97,4 @@ def main() -> None:
             if not arguments.short:
                 report.write(results)
     host_load.take_disturbance()  # Each run has been judged by itself.
-    print(report.render_costs(results, schedule), report.render_targets(results, schedule), sep="\n\n")
+    print(report.render_measurements(results, schedule))

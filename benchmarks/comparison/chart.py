@@ -20,10 +20,12 @@ def render_chart(results: Results, schedule: Schedule) -> str:
         figure = Figure(figsize=(10, 3.4), layout="constrained")
         panels = figure.subplots(1, len(PAIRS), sharex=True, sharey=True, squeeze=False)[0]
         for axes, pair in zip(panels, PAIRS, strict=True):
+            fault_steps = {}
             for row, label, color in ((pair.ours, "DeepSeekJob", OUR_COLOR), (pair.peer, "torchrun", PEER_COLOR)):
                 if run := results.find_run(row.name, has_faults=True):
                     _draw_run(axes, run, label, color)
-            for fault, step in schedule.fault_steps.items():
+                    fault_steps |= run.fault_steps
+            for fault, step in fault_steps.items():
                 axes.axhline(step, color=GUIDE_COLOR, linewidth=0.5, linestyle=":", zorder=0)
                 axes.text(0.01, step, fault, color=GUIDE_COLOR, va="bottom", transform=axes.get_yaxis_transform())
             axes.set(title=pair.name, xlabel="Minutes since the first step", ylim=(0, 1.03 * schedule.steps))

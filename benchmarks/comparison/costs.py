@@ -1,83 +1,98 @@
-"""Derives the cost of each row from the logs of its two runs."""
+"""Measures the costs of each row in the logs of its two runs, and calculates what a long run would lose.
 
+A short run's total depends on where each fault falls between two saves, and on the faults before it. So only the
+pauses and the idle times are measured. A long run pays for every save, and repeats half an interval in a fault.
+"""
+
+import math
 import statistics
 from itertools import pairwise
 from typing import NamedTuple
 
-from benchmarks.comparison.results import Fault, Results, Run, Schedule
+from benchmarks.comparison.results import MIXED_FAULTS, Fault, Results, Run, Schedule, Step
 from benchmarks.comparison.rows import Pair, Row
+from ciuic.hook.saves.schedule import choose_interval_seconds
+from ciuic_api.spec.checkpoint import AutomaticSaves
 
 HOUR_SECONDS = 3600
 DAY_SECONDS = 24 * HOUR_SECONDS
+PAUSED_STEP_FACTOR = 1.1
+"""A step that takes longer than the median by this factor has waited for a save."""
 
 
 class Costs(NamedTuple):
-    overhead: float
-    """The time that the run without faults takes beyond its bare steps, as a fraction of those."""
-    fault_seconds: dict[Fault, float]
-    """The time that each fault adds."""
-    total_seconds: float
-    """The time from the first to the last step of the run with faults."""
+    """The measured figures of a row."""
 
-    @property
-    def mean_fault_seconds(self) -> float:
-        return statistics.fmean(self.fault_seconds.values())
+    slowdown: float
+    """The time that a step without a save takes beyond a bare step, as a fraction of that."""
+    own_save_seconds: float
+    own_interval_seconds: float | None
+    """The time between the script's saves, or None if it is tuned for each rate of faults."""
+    automatic_save_seconds: float | None
+    idle_seconds: dict[Fault, float]
+    """The time for which each fault has stopped the training."""
+    saves_before_drain: bool
 
-    def compute_goodput(self, fault_interval_seconds: float) -> float:
-        """Return the share of the time that goes into bare steps, with an even mix of the four faults."""
-        return 1 / (1 + self.overhead + self.mean_fault_seconds / fault_interval_seconds)
+    def compute_loss(self, fault_interval_seconds: float) -> float:
+        """Return the time that a long run loses, as a fraction of its bare steps, with an even mix of faults."""
+        interval_seconds = self.own_interval_seconds or math.sqrt(2 * self.own_save_seconds * fault_interval_seconds)
+        loss = self.slowdown + self.own_save_seconds / interval_seconds
+        if self.automatic_save_seconds is not None:
+            budget = AutomaticSaves().overhead_percent / 100
+            chosen_seconds = choose_interval_seconds(self.automatic_save_seconds, fault_interval_seconds, budget)
+            interval_seconds = min(interval_seconds, chosen_seconds)
+            loss += self.automatic_save_seconds / chosen_seconds
+        repeated_seconds = dict.fromkeys(MIXED_FAULTS, interval_seconds / 2)
+        if self.saves_before_drain:
+            repeated_seconds[Fault.DRAIN] = 0
+        fault_seconds = statistics.fmean(self.idle_seconds[fault] + repeated_seconds[fault] for fault in MIXED_FAULTS)
+        return loss + fault_seconds / fault_interval_seconds
 
 
-def compute_bare_step_seconds(run: Run, schedule: Schedule) -> float:
-    """Return the mean step of a run of torchrun without faults, leaving out each step that may follow a save."""
-    durations = []
+def measure_step_seconds(run: Run) -> float:
+    """Return the mean time of the steps that have not waited for a save."""
+    durations = [step.seconds - before.seconds for before, step in pairwise(run.steps)]
+    limit_seconds = PAUSED_STEP_FACTOR * statistics.median(durations)
+    return statistics.fmean(seconds for seconds in durations if seconds <= limit_seconds)
+
+
+def measure_own_save_seconds(runs: list[Run], save_steps: int, step_seconds: float) -> float:
+    return statistics.fmean(
+        step.seconds - before.seconds - step_seconds
+        for run in runs
+        for before, step in pairwise(run.steps)
+        if before.number % save_steps == 0
+    )
+
+
+def find_stops(run: Run) -> dict[Fault, tuple[Step, Step]]:
+    """Return the steps before and after the longest stop between each fault and the next one."""
+    gaps: dict[Fault, list[tuple[Step, Step]]] = {fault: [] for fault in run.fault_steps}
+    furthest = 0
     for before, step in pairwise(run.steps):
-        if before.number % schedule.frequent_save_steps != 0:  # The rare interval is a multiple of this one.
-            durations.append(step.seconds - before.seconds)
-    return statistics.fmean(durations)
+        furthest = max(furthest, before.number)
+        if injected := [fault for fault, number in run.fault_steps.items() if number <= furthest]:
+            gaps[injected[-1]].append((before, step))
+    return {fault: max(pairs, key=lambda pair: pair[1].seconds - pair[0].seconds) for fault, pairs in gaps.items()}
 
 
-def compute_costs(results: Results, pair: Pair, row: Row, schedule: Schedule) -> Costs | None:
-    """Return the costs of one row of a pair, or None if a run that they need is missing.
-
-    A fault is charged with all the delay until the next one, so its cost includes any slower steps after the recovery.
-    """
+def measure_costs(results: Results, pair: Pair, row: Row, schedule: Schedule) -> Costs | None:
+    """Return the costs of one row of a pair, or None if a run that they need is missing."""
     control = results.find_run(pair.peer.name, has_faults=False)
     healthy = results.find_run(row.name, has_faults=False)
     faulty = results.find_run(row.name, has_faults=True)
     if control is None or healthy is None or faulty is None:
         return None
-    bare_seconds = (schedule.steps - 1) * compute_bare_step_seconds(control, schedule)
-    boundaries = (*schedule.fault_steps.values(), schedule.steps)
-    delays = [faulty.get_arrival_seconds(step) - healthy.get_arrival_seconds(step) for step in boundaries]
-    added_seconds = [after - before for before, after in pairwise(delays)]
+    bare_seconds = measure_step_seconds(control)
+    step_seconds = measure_step_seconds(healthy)
+    save_steps = schedule.frequent_save_steps if row.tunes_its_interval else schedule.rare_save_steps
+    stops = find_stops(faulty)
+    before_drain, after_drain = stops[Fault.DRAIN]
     return Costs(
-        overhead=healthy.get_arrival_seconds(schedule.steps) / bare_seconds - 1,
-        fault_seconds=dict(zip(schedule.fault_steps, added_seconds, strict=True)),
-        total_seconds=faulty.get_arrival_seconds(schedule.steps),
+        slowdown=step_seconds / bare_seconds - 1,
+        own_save_seconds=measure_own_save_seconds([healthy, faulty], save_steps, step_seconds),
+        own_interval_seconds=None if row.tunes_its_interval else save_steps * bare_seconds,
+        automatic_save_seconds=healthy.status["automaticSaves"]["costMilliseconds"] / 1000 if healthy.status else None,
+        idle_seconds={fault: after.seconds - before.seconds - step_seconds for fault, (before, after) in stops.items()},
+        saves_before_drain=after_drain.number > before_drain.number,
     )
-
-
-def count_repeated_steps(run: Run, schedule: Schedule) -> dict[Fault, int]:
-    """Return the number of completed steps that each fault has discarded."""
-    counts = dict.fromkeys(schedule.fault_steps, 0)
-    furthest = 0
-    for before, step in pairwise(run.steps):
-        furthest = max(furthest, before.number)
-        if step.number <= before.number:
-            injected = [fault for fault, number in schedule.fault_steps.items() if number <= furthest]
-            if injected:
-                counts[injected[-1]] += before.number - step.number + 1
-    return counts
-
-
-def describe_break_even(ours: Costs, peer: Costs) -> str:
-    """Say at which rate of faults DeepSeekJob has the higher goodput."""
-    extra_overhead = ours.overhead - peer.overhead
-    saved_seconds = peer.mean_fault_seconds - ours.mean_fault_seconds
-    if extra_overhead <= 0 <= saved_seconds:
-        return "at every rate of faults"
-    if saved_seconds <= 0 <= extra_overhead:
-        return "at no rate of faults"
-    hours = saved_seconds / extra_overhead / HOUR_SECONDS
-    return f"with {'more' if saved_seconds > 0 else 'less'} than one fault in {hours:.1f} h"

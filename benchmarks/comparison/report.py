@@ -1,32 +1,19 @@
 """Turns the recorded runs into the tables of docs/measurements/comparison.md, and into the chart."""
 
 import re
+from collections.abc import Callable
 
 from benchmarks import save_pauses
 from benchmarks.comparison import model
 from benchmarks.comparison.chart import render_chart
-from benchmarks.comparison.costs import (
-    DAY_SECONDS,
-    HOUR_SECONDS,
-    Costs,
-    compute_costs,
-    count_repeated_steps,
-    describe_break_even,
-)
+from benchmarks.comparison.costs import DAY_SECONDS, HOUR_SECONDS, Costs, measure_costs
 from benchmarks.comparison.results import FULL, Fault, Results, Schedule
-from benchmarks.comparison.rows import PAIRS
+from benchmarks.comparison.rows import DEFAULT, PAIRS, TUNED, Pair, Row
 from benchmarks.fault_matrix.report import render_table
 from tests.support import ROOT, benchmark_report
 
 RECORD = ROOT / "docs/measurements/comparison.json"
-MAX_OVERHEAD = 0.01
-HEADER = (
-    "One run each",
-    "Cost without faults",
-    *(fault.capitalize() for fault in Fault),
-    "Goodput, a fault per hour",
-    "A fault per day",
-)
+RATES = {"A fault per hour": HOUR_SECONDS, "A fault in 6 hours": 6 * HOUR_SECONDS, "A fault per day": DAY_SECONDS}
 CHART_DESCRIPTION = "Steps over time. Each fault is a level line, and repeated steps are a drop."
 
 
@@ -38,78 +25,71 @@ def judge(is_met: bool) -> str:
     return "met" if is_met else "**missed**"
 
 
-def list_cells(costs: Costs) -> list[str]:
-    return [
-        format_percent(costs.overhead),
-        *(f"{costs.fault_seconds[fault]:.0f} s" for fault in Fault),
-        format_percent(costs.compute_goodput(HOUR_SECONDS)),
-        format_percent(costs.compute_goodput(DAY_SECONDS)),
-    ]
+def measure_rows(results: Results, schedule: Schedule) -> dict[Row, Costs]:
+    """Return the costs of the rows that have been measured."""
+    rows = [(pair, row) for pair in PAIRS for row in (pair.ours, pair.peer)]
+    return {row: costs for pair, row in rows if (costs := measure_costs(results, pair, row, schedule))}
 
 
-def render_costs(results: Results, schedule: Schedule) -> str:
-    """Return the main table, with the rows that have been measured."""
+def render_costs(rows: dict[Row, Costs]) -> str:
+    lines = []
+    for row, costs in rows.items():
+        automatic = "none" if costs.automatic_save_seconds is None else f"{costs.automatic_save_seconds:.2f} s"
+        idle = [f"{costs.idle_seconds[fault]:.0f} s" if fault in costs.idle_seconds else "not run" for fault in Fault]
+        lines.append([row.title, format_percent(costs.slowdown), f"{costs.own_save_seconds:.1f} s", automatic, *idle])
+    header = ("**Measured**", "Slower steps", "The script's save", "An automatic save")
+    return render_table((*header, *(f"Idle: {fault}" for fault in Fault)), lines)
+
+
+def render_losses(rows: dict[Row, Costs]) -> str:
     lines = [
-        [row.title, *list_cells(costs)]
-        for pair in PAIRS
-        for row in (pair.ours, pair.peer)
-        if (costs := compute_costs(results, pair, row, schedule))
+        [row.title, *(format_percent(costs.compute_loss(seconds)) for seconds in RATES.values())]
+        for row, costs in rows.items()
     ]
-    return render_table(HEADER, lines)
+    return render_table(("**Calculated:** time lost in a long run", *RATES), lines)
 
 
-def render_targets(results: Results, schedule: Schedule) -> str:
-    lines = []
-    for pair in PAIRS:
-        ours = compute_costs(results, pair, pair.ours, schedule)
-        peer = compute_costs(results, pair, pair.peer, schedule)
-        if ours is None or peer is None:
-            continue
-        overhead = f"{100 * ours.overhead:.2f} %: {judge(ours.overhead <= MAX_OVERHEAD)}"
-        totals = f"{ours.total_seconds:.0f} s and {peer.total_seconds:.0f} s"
-        verdict = judge(ours.total_seconds < peer.total_seconds)
-        lost_faults = [fault for fault in Fault if ours.fault_seconds[fault] > peer.fault_seconds[fault]]
-        losses = ["without faults"] * (ours.overhead > peer.overhead) + lost_faults
-        lines.append(
-            (pair.name, overhead, f"{totals}: {verdict}", describe_break_even(ours, peer), ", ".join(losses) or "none")
-        )
-    header = (
-        "Pair",
-        f"Our cost without faults (target: {100 * MAX_OVERHEAD:.0f} %)",
-        "Our time with faults and the peer's (target: lower)",
-        "With these settings, our goodput is higher",
-        "Where we lose",
+def render_targets(rows: dict[Row, Costs]) -> str:
+    targets: tuple[tuple[str, Pair, int, Callable[[float], float]], ...] = (
+        ("At the defaults and a fault per hour, half of torchrun's loss", DEFAULT, HOUR_SECONDS, lambda loss: loss / 2),
+        (
+            "At the defaults and a fault per day, at most 0.1 points more",
+            DEFAULT,
+            DAY_SECONDS,
+            lambda loss: loss + 1e-3,
+        ),
+        ("Tuned and at a fault per hour, less than torchrun", TUNED, HOUR_SECONDS, lambda loss: loss),
     )
-    return render_table(header, lines)
+    lines = []
+    for name, pair, seconds, compute_limit in targets:
+        if pair.ours in rows and pair.peer in rows:
+            loss = rows[pair.ours].compute_loss(seconds)
+            limit = compute_limit(rows[pair.peer].compute_loss(seconds))
+            lines.append((name, f"{100 * limit:.2f} %", f"{100 * loss:.2f} %: {judge(loss <= limit)}"))
+    return render_table(("Target", "Limit", "Our loss"), lines)
 
 
-def render_repeated_steps(results: Results, schedule: Schedule) -> str:
+def render_defeats(rows: dict[Row, Costs]) -> str:
+    """Name each fault and each rate at which the peer does better."""
     lines = []
     for pair in PAIRS:
-        for row in (pair.ours, pair.peer):
-            if run := results.find_run(row.name, has_faults=True):
-                counts = count_repeated_steps(run, schedule)
-                lines.append([row.title, *(str(counts[fault]) for fault in Fault)])
-    return render_table(("Repeated steps", *(fault.capitalize() for fault in Fault)), lines)
-
-
-def list_unmeasured_rows(results: Results, schedule: Schedule) -> list[str]:
-    titles = []
-    for pair in PAIRS:
-        titles += [row.title for row in (pair.ours, pair.peer) if not compute_costs(results, pair, row, schedule)]
-    return titles
+        if pair.ours in rows and pair.peer in rows:
+            ours, peer = rows[pair.ours], rows[pair.peer]
+            faults = [fault for fault, seconds in ours.idle_seconds.items() if seconds > peer.idle_seconds[fault]]
+            rates = [rate for rate, seconds in RATES.items() if ours.compute_loss(seconds) > peer.compute_loss(seconds)]
+            lines.append((pair.name, ", ".join(faults) or "none", ", ".join(rates).lower() or "none"))
+    return render_table(("Where we lose", "Longer idle time", "More time lost"), lines)
 
 
 def render_measurements(results: Results, schedule: Schedule) -> str:
     origins = dict.fromkeys(f"{run.date} at commit {run.commit}, on {run.machine}" for run in results.runs)
-    missing = list_unmeasured_rows(results, schedule)
+    rows = measure_rows(results, schedule)
     parts = []
-    if len(missing) < 2 * len(PAIRS):
-        parts += [render_costs(results, schedule), render_targets(results, schedule)]
-        parts.append(render_repeated_steps(results, schedule))
+    if rows:
+        parts += [render_costs(rows), render_losses(rows), render_targets(rows), render_defeats(rows)]
         parts.append(f"![{CHART_DESCRIPTION}](../images/comparison.svg)")
         parts.append(f"Measured on {'; '.join(origins)}. [comparison.json](comparison.json) has every step.")
-    if missing:
+    if missing := [row.title for pair in PAIRS for row in (pair.ours, pair.peer) if row not in rows]:
         parts.append(f"Not measured: {'; '.join(missing)}.")
     return "\n\n".join(parts)
 

@@ -11,6 +11,11 @@ class Fault(enum.StrEnum):
     HANG = "hang"
     LOST_NODE = "lost node"
     DRAIN = "drain"
+    FAILED_LINK = "failed link"
+
+
+MIXED_FAULTS = (Fault.CRASH, Fault.HANG, Fault.LOST_NODE, Fault.DRAIN)
+"""A rate of faults is an even mix of these. The failed link is left out, because it favors DeepSeekJob."""
 
 
 class Schedule(NamedTuple):
@@ -23,11 +28,12 @@ class Schedule(NamedTuple):
     """Each fault follows the first completion of its step. They are in ascending order."""
 
 
-FULL = Schedule(750, 500, 125, {Fault.CRASH: 312, Fault.DRAIN: 437, Fault.HANG: 562, Fault.LOST_NODE: 687})
-"""The rare interval is the Trainer's default. The faults come in the middles of its quarters, which are also the
-middles of the frequent intervals. The drain separates the crash from the hang, so that they hit different nodes, as
-independent faults would. The lost node is last, because it takes the only free node."""
-SHORT = Schedule(150, 100, 25, {Fault.CRASH: 62, Fault.DRAIN: 87, Fault.HANG: 112, Fault.LOST_NODE: 137})
+_ORDER = (Fault.FAILED_LINK, Fault.CRASH, Fault.DRAIN, Fault.HANG, Fault.LOST_NODE)
+"""The drain separates the crash from the hang, so that they hit different nodes, as independent faults would. The lost
+node is last, because it takes the only free node."""
+FULL = Schedule(750, 500, 125, dict(zip(_ORDER, (187, 312, 437, 562, 687), strict=True)))
+"""The rare interval is the Trainer's default. The faults come in the middles of the frequent intervals."""
+SHORT = Schedule(150, 100, 25, dict(zip(_ORDER, (37, 62, 87, 112, 137), strict=True)))
 
 
 class Step(NamedTuple):
@@ -40,7 +46,8 @@ class Run(BaseModel):
     """One job that has trained to the last step."""
 
     row: str
-    has_faults: bool
+    fault_steps: dict[Fault, int]
+    """The step after which each fault was injected, in ascending order."""
     date: str
     commit: str
     machine: str
@@ -49,13 +56,9 @@ class Run(BaseModel):
     steps: list[Step]
     """All completed steps in the order of time, including the repeated ones."""
 
-    def get_arrival_seconds(self, number: int) -> float:
-        """Return the time at which a step was first completed."""
-        return next(step.seconds for step in self.steps if step.number >= number)
-
 
 class Results(BaseModel):
     runs: list[Run] = []
 
     def find_run(self, row: str, *, has_faults: bool) -> Run | None:
-        return next((run for run in self.runs if (run.row, run.has_faults) == (row, has_faults)), None)
+        return next((run for run in self.runs if (run.row, bool(run.fault_steps)) == (row, has_faults)), None)

@@ -95,6 +95,8 @@ class Row(NamedTuple):
     title: str
     build: Callable[[Schedule, str], list[Resource]]
     """Receives the schedule and the namespace."""
+    tunes_its_interval: bool = False
+    """Whether the script saves at the frequent interval, and a long run would use the optimal one for its faults."""
 
 
 class Pair(NamedTuple):
@@ -111,6 +113,6 @@ DEFAULT = Pair(
 TUNED = Pair(
     "Tuned",
     Row("deepseekjob-tuned", "DeepSeekJob, tuned", build_tuned_deepseekjob),
-    Row("torchrun-tuned", "torchrun in a JobSet, tuned", build_tuned_torchrun),
+    Row("torchrun-tuned", "torchrun in a JobSet, tuned", build_tuned_torchrun, tunes_its_interval=True),
 )
 PAIRS = (DEFAULT, TUNED)

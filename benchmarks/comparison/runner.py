@@ -4,7 +4,9 @@ Every row is treated alike. The faults hit the second pod, because the first one
 module times nothing: all figures come from the script's log of steps.
 """
 
+import re
 import signal
+import subprocess
 import threading
 import time
 import uuid
@@ -77,6 +79,8 @@ class Job:
         elif fault is Fault.HANG:
             # The script then sleeps. SIGSTOP would favor DeepSeekJob, which restarts a stopped rank after only 90 s.
             find_rank(pod).send_signal(signal.SIGRTMIN)
+        elif fault is Fault.FAILED_LINK:
+            self._cut_connections(pod)
         else:
             self._lose_node(pod)
 
@@ -86,6 +90,16 @@ class Job:
             if is_second and pod["status"]["phase"] == "Running" and "deletionTimestamp" not in pod["metadata"]:
                 return pod
         raise LookupError("The job has no second pod.")
+
+    def _cut_connections(self, pod: Resource) -> None:
+        """Drop the packets of a rank's connections. Other traffic passes, as after the failure of an RDMA link."""
+        pid = find_rank(pod).pid
+        command = f"nsenter --target={pid} --net ss --tcp --numeric --processes --no-header state established"
+        text = subprocess.run(command.split(), check=True, capture_output=True, text=True).stdout
+        ports = ",".join(re.findall(rf":(\d+)\s+\S+:\d+\s+users:.*pid={pid},", text))
+        for direction in ("-s", "-d"):
+            packets = (direction, pod["status"]["podIP"], "-p", "tcp", "-m", "multiport", "--ports", ports)
+            self._cleanup.enter_context(drop_packets(*packets))
 
     def _drain_node(self, node: str) -> None:
         """Drain a node. It returns once the job trains elsewhere, and is then the free node."""

@@ -4,8 +4,8 @@ import pytest
 
 from benchmarks.comparison import model, report
 from benchmarks.comparison.__main__ import list_missing_runs, select_comparable_runs
-from benchmarks.comparison.costs import Costs, compute_costs, describe_break_even
-from benchmarks.comparison.results import FULL, SHORT, Fault, Results, Run, Schedule, Step
+from benchmarks.comparison.costs import Costs, measure_costs
+from benchmarks.comparison.results import FULL, MIXED_FAULTS, SHORT, Fault, Results, Run, Schedule, Step
 from benchmarks.comparison.rows import DEFAULT, PAIRS, TUNED, Row
 from tests.support import ROOT
 
@@ -24,7 +24,8 @@ def simulate_run(row: Row, *, step_seconds: float = 1.0, stall_seconds: float | 
         elif last.number % FULL.rare_save_steps == 0:
             seconds += 3
         steps.append(Step(number, seconds))
-    return Run(row=row.name, has_faults=stall_seconds is not None, date="", commit="", machine="", steps=steps)
+    injected = {} if stall_seconds is None else FULL.fault_steps
+    return Run(row=row.name, fault_steps=injected, date="", commit="", machine="", steps=steps)
 
 
 def simulate_pair(our_stall_seconds: float) -> Results:
@@ -33,56 +34,55 @@ def simulate_pair(our_stall_seconds: float) -> Results:
     return Results(runs=peer + ours)
 
 
-def test_costs_include_saves_slower_steps_and_repeated_steps() -> None:
+def test_costs_are_measured_without_the_repeated_steps() -> None:
     results = simulate_pair(10)
-    peer = compute_costs(results, DEFAULT, DEFAULT.peer, FULL)
-    ours = compute_costs(results, DEFAULT, DEFAULT.ours, FULL)
-    assert peer is not None and ours is not None
-    assert peer.overhead == pytest.approx(3 / 749)
-    assert ours.overhead == pytest.approx(0.02 + 3 / 749)
-    assert peer.fault_seconds == {Fault.CRASH: 412, Fault.DRAIN: 537, Fault.HANG: 162, Fault.LOST_NODE: 287}
-    assert peer.total_seconds == 749 + 3 + sum(peer.fault_seconds.values())
-    assert peer.compute_goodput(3600) == pytest.approx(3600 / (3600 * 752 / 749 + 349.5))
+    results.runs[2].status = {"automaticSaves": {"costMilliseconds": 200}}
+    peer = measure_costs(results, DEFAULT, DEFAULT.peer, FULL)
+    ours = measure_costs(results, DEFAULT, DEFAULT.ours, FULL)
+    assert peer == Costs(0, 3, 500, None, dict.fromkeys(Fault, 100), saves_before_drain=False)
+    assert ours[:4] == pytest.approx((0.02, 3, 500, 0.2))
+    assert ours.idle_seconds == pytest.approx(dict.fromkeys(Fault, 10))
 
 
-def test_report_shows_the_repeated_steps_of_each_fault() -> None:
-    assert f"| {DEFAULT.peer.title} | 312 | 62 | 187 | 437 |" in report.render_measurements(simulate_pair(10), FULL)
+def test_drain_that_repeats_no_step_is_recognized() -> None:
+    results = report.read_results()
+    assert measure_costs(results, DEFAULT, DEFAULT.ours, FULL).saves_before_drain
+    assert not measure_costs(results, DEFAULT, DEFAULT.peer, FULL).saves_before_drain
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, 0.01 + 2 / 500 + (40 + 250) / 3600),
+        ({"own_interval_seconds": None}, 0.01 + 2 / 120 + (40 + 60) / 3600),
+        ({"automatic_save_seconds": 0.5}, 0.01 + 2 / 500 + 0.5 / 60 + (40 + 30) / 3600),
+        ({"saves_before_drain": True}, 0.01 + 2 / 500 + (40 + 250 * 3 / 4) / 3600),
+    ],
+    ids=["fixed interval", "optimal interval", "automatic saves", "save before a drain"],
+)
+def test_long_run_pays_for_each_save_and_repeats_half_an_interval(changes, expected) -> None:
+    idle_seconds = dict.fromkeys(MIXED_FAULTS, 40) | {Fault.FAILED_LINK: 9999}
+    costs = Costs(0.01, 2, 500, None, idle_seconds, saves_before_drain=False)
+    assert costs._replace(**changes).compute_loss(3600) == pytest.approx(expected)
 
 
 def test_report_shows_where_we_lose() -> None:
-    text = report.render_measurements(simulate_pair(97), FULL)
-    assert "| 2.40 %: **missed** | 2173 s and 2150 s: **missed** | at no rate of faults |" in text
-    assert "| without faults, crash, lost node, drain |" in text
-    assert "1825 s and 2150 s: met | with more than one fault in 1.2 h |" in report.render_targets(
-        simulate_pair(10), FULL
-    )
+    text = report.render_measurements(simulate_pair(10), FULL)
+    assert "| 5.16 % | 9.82 %: **missed** |" in text
+    assert "| Default settings | none | a fault in 6 hours, a fault per day |" in text
+    assert "| failed link, crash, drain, hang, lost node |" in report.render_measurements(simulate_pair(101), FULL)
 
 
 def test_row_without_both_runs_has_no_figures() -> None:
     results = Results(runs=simulate_pair(10).runs[:-1])
-    assert DEFAULT.ours.title not in report.render_costs(results, FULL)
+    assert list(report.measure_rows(results, FULL)) == [DEFAULT.peer]
     assert f"Not measured: {DEFAULT.ours.title}; {TUNED.ours.title}" in report.render_measurements(results, FULL)
 
 
-@pytest.mark.parametrize(
-    ("overhead", "fault_seconds", "expected"),
-    [
-        (0.0, 50, "at every rate of faults"),
-        (0.02, 28, "with more than one fault in 2.0 h"),
-        (0.0, 136, "with less than one fault in 1.0 h"),
-        (0.02, 136, "at no rate of faults"),
-    ],
-)
-def test_break_even(overhead: float, fault_seconds: float, expected: str) -> None:
-    peer = Costs(0.01, {Fault.CRASH: 100}, 0)
-    assert describe_break_even(Costs(overhead, {Fault.CRASH: fault_seconds}, 0), peer) == expected
-
-
 @pytest.mark.parametrize("schedule", [FULL, SHORT])
-def test_faults_are_spread_over_both_save_intervals(schedule: Schedule) -> None:
+def test_faults_are_in_order_and_between_the_saves(schedule: Schedule) -> None:
     steps = list(schedule.fault_steps.values())
     assert steps == sorted(steps) and steps[-1] < schedule.steps
-    assert sorted(8 * (step + 1) // schedule.rare_save_steps % 8 for step in steps) == [1, 3, 5, 7]
     assert {step % schedule.frequent_save_steps for step in steps} == {schedule.frequent_save_steps // 2}
     assert schedule.rare_save_steps % schedule.frequent_save_steps == 0
 
