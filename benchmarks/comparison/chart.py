@@ -6,7 +6,7 @@ import matplotlib.style
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.comparison.results import Results, Run, Schedule
+from benchmarks.comparison.results import Fault, Results, Run, Schedule
 from benchmarks.comparison.rows import PAIRS
 
 OUR_COLOR = "#2456d6"
@@ -20,7 +20,7 @@ def render_chart(results: Results, schedule: Schedule) -> str:
         figure = Figure(figsize=(10, 3.4), layout="constrained")
         panels = figure.subplots(1, len(PAIRS), sharex=True, sharey=True, squeeze=False)[0]
         for axes, pair in zip(panels, PAIRS, strict=True):
-            fault_steps = {}
+            fault_steps: dict[Fault, int] = {}
             for row, label, color in ((pair.ours, "DeepSeekJob", OUR_COLOR), (pair.peer, "torchrun", PEER_COLOR)):
                 if run := results.find_run(row.name, has_faults=True):
                     _draw_run(axes, run, label, color)
