@@ -102,8 +102,6 @@ nav:
           - measurements/comparison.md
           - measurements/failures.md
           - measurements/benchmarks.md
-          - measurements/soak.md
-          - measurements/article-tricks.md
   - Design:
       - design/index.md
       - design/control-loop.md

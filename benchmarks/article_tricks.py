@@ -1,4 +1,4 @@
-"""Measure huge pages, sample latency and layer-wise warmup, and update docs/measurements/article-tricks.md.
+"""Measure huge pages, sample latency and layer-wise warmup, and update docs/measurements/benchmarks.md.
 
 Pass the names of measurements to run only those. No setting of the host is changed.
 """
@@ -213,5 +213,5 @@ def main() -> None:
     for name in sys.argv[1:] or MEASUREMENTS:
         with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:  # /tmp is often not a disk.
             markdown = MEASUREMENTS[name](Path(directory))
-        benchmark_report.write(markdown, benchmark_report.TRICKS_FILE)
+        benchmark_report.write(markdown)
         print(markdown)

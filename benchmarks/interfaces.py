@@ -1,4 +1,4 @@
-"""Measure all-reduce over a right and a wrong interface, and update docs/measurements/article-tricks.md.
+"""Measure all-reduce over a right and a wrong interface, and update docs/measurements/benchmarks.md.
 
 This requires root.
 """
@@ -45,5 +45,5 @@ Otherwise the ratio follows from the chosen limit. It neither confirms nor refut
 NCCL uses this
 interface only to set up connections.
 """
-    benchmark_report.write(markdown, benchmark_report.TRICKS_FILE)
+    benchmark_report.write(markdown)
     print(markdown)

@@ -1,4 +1,4 @@
-"""Train an unmodified script with checkpoints of 500 MB through faults, and update docs/measurements/soak.md.
+"""Train an unmodified script with checkpoints of 500 MB through faults, and update docs/measurements/failures.md.
 
 A plain pod first trains the same steps without faults. The job then goes through an hour of mixed faults.
 """
@@ -19,4 +19,4 @@ def main() -> None:
     report = mixed_faults.measure()
     print(report)
     if mixed_faults.IS_FULL_RUN:
-        benchmark_report.write(report, ROOT / "docs/measurements/soak.md")
+        benchmark_report.write(report, ROOT / "docs/measurements/failures.md")

@@ -42,12 +42,13 @@ from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.status.goodput import STAGES
 from ciuic_operator.planner.recovery.failure_history import ROLLBACKS_ALLOWED
 from tests.support import ROOT, host_load
-from tests.support.benchmark_report import describe_machine, get_code_hash, get_commit
+from tests.support.benchmark_report import describe_machine, get_code_hash, get_commit, merge_sections
 from tests.support.cluster import jobs, training_nodes
 from tests.support.cluster.governance import governed_namespace
 from tools.localcluster.builds import list_chart_values
 
 INJECTIONS = int(os.environ.get("INJECTIONS", "10"))
+PAGE = ROOT / "docs/measurements/failures.md"
 RECORD = ROOT / "docs/measurements/failures.json"
 STEPS_BETWEEN = {True: 12, False: 4}
 """The steps between faults, by whether a pod is replaced. They ensure that a checkpoint or snapshot exists."""
@@ -198,7 +199,7 @@ def write(record: Record) -> None:
         lines = ",\n".join(f"  {json.dumps(item)}" for item in results["injections"])
         classes.append(f'"{failure}": {head}, "injections": [\n{lines}\n]}}')
     RECORD.write_text("{\n" + ",\n".join(classes) + "\n}\n")
-    (ROOT / "docs/measurements/failures.md").write_text(report(record))
+    PAGE.write_text(merge_sections(PAGE.read_text(), report(record)))  # The endurance run has a section there too.
 
 
 def main() -> None:
@@ -241,7 +242,7 @@ def main() -> None:
                     threads.submit(run_cases, changes, cases[first::job_count]) for first in range(job_count)
                 ]:
                     future.result()
-    print((ROOT / "docs/measurements/failures.md").read_text())
+    print(PAGE.read_text())
 
 
 @contextmanager

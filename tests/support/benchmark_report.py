@@ -12,7 +12,6 @@ from pathlib import Path
 from tests.support import ROOT, host_load
 
 FILE = ROOT / "docs/measurements/benchmarks.md"
-TRICKS_FILE = ROOT / "docs/measurements/article-tricks.md"
 
 
 def write(text: str, page: Path = FILE) -> None:
