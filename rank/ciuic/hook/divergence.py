@@ -117,7 +117,6 @@ class DivergenceMonitor:
     def check_weights(self, optimizer: Any, step: int, loss_scale: Any = None) -> None:
         """Begin a check if one is due. Call this just before the optimizer's update."""
         watch = self._watches.get(optimizer) or self._watches.setdefault(optimizer, _Watch())
-        started_seconds = time.thread_time()
         if time.monotonic() >= self._due_at_seconds or checkpoints.saves.last is not self._save:
             self._round = self._round + 1
             self._save = checkpoints.saves.last
@@ -126,6 +125,7 @@ class DivergenceMonitor:
         is_due = watch.rounds.get(key) != self._round
         if self._record.is_fatal or not (is_due or watch.readings) or is_capturing():
             return
+        started_seconds = time.thread_time()
         if is_due:
             if len(watch.rounds) + len(watch.finite_steps) > MAX_TENSORS:
                 watch.rounds = {}

@@ -14,6 +14,7 @@ from __future__ import annotations
 import enum
 import os
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 from ciuic.protocol.lazy_dataclasses import dataclass
@@ -44,15 +45,16 @@ def get_attempt_dir() -> Path:
 
 def write_instruction(directory: Path, instruction: object, pid: int = 0) -> None:
     """Replace the instruction of this type, for one process or else for all. Raises OSError if it cannot be written."""
-    write_json(_get_instruction_file(directory, type(instruction), pid), instruction)
+    write_json(_get_instruction_file(directory, type(instruction).__name__, pid), instruction)
 
 
 def read_instruction(directory: Path, kind: type[Value], pid: int = 0) -> Value | None:
-    return read_json(_get_instruction_file(directory, kind, pid), kind)
+    return read_json(_get_instruction_file(directory, kind.__name__, pid), kind)
 
 
-def _get_instruction_file(directory: Path, kind: type, pid: int) -> Path:
-    return directory / f"process-{pid or 'all'}.{kind.__name__}"
+@lru_cache  # A rank looks for orders after each step.
+def _get_instruction_file(directory: Path, type_name: str, pid: int) -> Path:
+    return directory / f"process-{pid or 'all'}.{type_name}"
 
 
 class Fact(enum.Enum):

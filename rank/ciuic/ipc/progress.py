@@ -23,7 +23,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ciuic.protocol.lazy_dataclasses import dataclass, replace
+from ciuic.protocol.lazy_dataclasses import dataclass
 from ciuic.protocol.named_values import MAX_NAME_CHARACTERS, MAX_VALUES
 from ciuic.protocol.phases import Phase
 
@@ -171,6 +171,13 @@ class Progress:
     """The time that this process has spent in the checkpoint phase, up to its last update."""
 
 
+def _replace(progress: Progress, **changes: Any) -> Progress:
+    """Copy a record without its constructor, which would take most of the time of a report."""
+    updated = object.__new__(Progress)
+    vars(updated).update(vars(progress), **changes)
+    return updated
+
+
 class ProgressWriter:
     """Writes a rank's progress record. A call takes a few microseconds, and only the first step does file I/O."""
 
@@ -192,7 +199,7 @@ class ProgressWriter:
         return self._current
 
     def enter(self, phase: Phase) -> None:
-        self._write(replace(self._current, phase=phase))
+        self._write(_replace(self._current, phase=phase))
 
     @contextmanager
     def within(self, phase: Phase, *, is_typical: bool = True) -> Iterator[None]:
@@ -203,31 +210,31 @@ class ProgressWriter:
         """
         before = self._current.phase
         since_seconds = self._interval_start_seconds
-        self._write(replace(self._current, phase=phase), record_duration=False)
+        self._write(_replace(self._current, phase=phase), record_duration=False)
         paused_seconds = self._interval_start_seconds = self._current.updated_at_seconds
         try:
             yield
         finally:
-            self._write(replace(self._current, phase=before), record_duration=is_typical)
+            self._write(_replace(self._current, phase=before), record_duration=is_typical)
             self._interval_start_seconds -= paused_seconds - since_seconds
 
     def restored(self, step: int) -> None:
-        self._write(replace(self._current, step=step, first_step=step, micro_step=0))
+        self._write(_replace(self._current, step=step, first_step=step, micro_step=0))
 
     def set_epoch(self, *, records: int, steps: int) -> None:
-        self._write(replace(self._current, epoch_records=records, epoch_steps=steps))
+        self._write(_replace(self._current, epoch_records=records, epoch_steps=steps))
 
     def set_total_steps(self, steps: int) -> None:
-        self._write(replace(self._current, total_steps=steps))
+        self._write(_replace(self._current, total_steps=steps))
 
     def set_source(self, source: Source) -> None:
         """Set the origin of the following step numbers. It is published with the next update."""
         self.has_explicit_steps = source is Source.EXPLICIT
         if source is not self._current.source:
-            self._current = replace(self._current, source=source)
+            self._current = _replace(self._current, source=source)
 
     def micro_step(self, completed: int) -> None:
-        self._write(replace(self._current, micro_step=completed))
+        self._write(_replace(self._current, micro_step=completed))
 
     def step(
         self,
@@ -241,13 +248,13 @@ class ProgressWriter:
         if not self._has_stepped and completed > self._current.first_step:
             self._has_stepped = True
             Fact.FIRST_STEP.record(self._directory)
-        updated = replace(self._current, step=completed, micro_step=0, skipped_steps=skipped_steps)
+        updated = _replace(self._current, step=completed, micro_step=0, skipped_steps=skipped_steps)
         if loss is not None or tokens_per_second is not None:
-            updated = replace(updated, metrics_step=completed, loss=loss, tokens_per_second=tokens_per_second)
+            updated = _replace(updated, metrics_step=completed, loss=loss, tokens_per_second=tokens_per_second)
         self._write(updated)
 
     def eval_loss(self, loss: float) -> None:
-        self._write(replace(self._current, eval_loss=loss))
+        self._write(_replace(self._current, eval_loss=loss))
 
     def set_optimizer_metrics(self, learning_rate: float | None, gradient_norm: float | None = None) -> None:
         """Set the metrics that are not None. This is not progress, so they are only published with the next update."""
@@ -259,7 +266,7 @@ class ProgressWriter:
         if gradient_norm is not None:
             norm = float(gradient_norm)
         if (rate, norm) != (current.learning_rate, current.gradient_norm):
-            self._current = replace(current, learning_rate=rate, gradient_norm=norm)
+            self._current = _replace(current, learning_rate=rate, gradient_norm=norm)
 
     def set_values(self, values: Mapping[str, float], step: int) -> list[str]:
         """Publish metrics with valid names.
@@ -278,7 +285,7 @@ class ProgressWriter:
 
     def set_compute_seconds(self, seconds: float | None) -> None:
         """Set the rank's compute time. This is not progress, so it is only published with the next update."""
-        self._current = replace(self._current, compute_seconds=seconds or 0.0)
+        self._current = _replace(self._current, compute_seconds=seconds or 0.0)
 
     def _record_duration(self, before: Progress, updated: Progress) -> None:
         """Record a duration sample when a phase or training step ends.
@@ -304,7 +311,7 @@ class ProgressWriter:
         save_microseconds = before.save_microseconds
         if before.phase is Phase.CHECKPOINT and before.updated_at_seconds:
             save_microseconds += round(1e6 * (now - before.updated_at_seconds))
-        self._current = progress = replace(progress, updated_at_seconds=now, save_microseconds=save_microseconds)
+        self._current = progress = _replace(progress, updated_at_seconds=now, save_microseconds=save_microseconds)
         if record_duration:
             self._record_duration(before, progress)
         self._sequence += 1
