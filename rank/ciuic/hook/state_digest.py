@@ -219,6 +219,11 @@ def _read_signs(local: Any) -> str:
     return "".join("n" if math.isnan(value) else "0+-"[(value > 0) - (value < 0)] for value in values)
 
 
+def _is_zero(local: Any) -> bool:
+    """Return whether a tensor has elements, and only zeros. A few signs usually spare a slow pass over all of them."""
+    return set(_read_signs(local)) == {"0"} and not local.any()
+
+
 def _read_digest(value: object, name: str = "") -> int:
     """Return the digest of this rank's part of the tensors in `value`. It is 0 if all elements are."""
     if isinstance(value, Mapping):
@@ -366,7 +371,7 @@ class StateTracker:
             total=_combine(pairs, flat_states) if is_readable else "",
             tensors=tensors,
             frozen=frozen,
-            is_fresh=is_readable and all(local.numel() and not local.any() for local in state_parts),
+            is_fresh=is_readable and all(map(_is_zero, state_parts)),
             step=max(map(float, steps), default=0),
             rates=rates,
             position=position,
