@@ -35,6 +35,7 @@ from typing import Self
 
 from ciuic.ipc.atomic_files import link_atomically
 from ciuic.protocol.records import CheckpointId
+from ciuic.system.huge_pages import allocate_huge_pages
 from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.checksum import compute_crc32
 
@@ -558,12 +559,15 @@ def _read_verdict(descriptor: int) -> bytes:
 
 def _allocate(descriptor: int, size_bytes: int) -> None:
     """Allocate real pages for a buffer file. Writing to a sparse mapping on a full volume would cause a SIGBUS."""
-    if os.fstat(descriptor).st_size >= size_bytes:
+    allocated_bytes = os.fstat(descriptor).st_size
+    if allocated_bytes >= size_bytes:
         return
+    allocate_huge_pages(descriptor, allocated_bytes, size_bytes - 1)  # Only the next call may give the file its size.
     size_bytes += GROWTH_BYTES
     try:
         os.posix_fallocate(descriptor, 0, size_bytes)
     except OSError as error:
+        os.ftruncate(descriptor, allocated_bytes)
         if error.errno not in (errno.ENOSPC, errno.EFBIG):
             raise
         volume = os.fstatvfs(descriptor)

@@ -34,6 +34,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from ciuic.system.huge_pages import HUGE_PAGE_BYTES, allocate_huge_pages
+
 from ..patching import after_fork, log, passing_errors
 
 CHUNK_BYTES = 16 * 2**20
@@ -51,6 +53,19 @@ _SAFETENSORS_TYPES = {
 
 class PooledFile(io.BufferedWriter):
     """A file that is overwritten in place, and cut off at its position when it is closed."""
+
+    def __init__(self, path: str | Path) -> None:
+        super().__init__(io.FileIO(os.open(path, os.O_RDWR | os.O_CREAT, 0o666), "w"))
+        self._allocated_bytes = os.fstat(self.fileno()).st_size
+
+    def write_tensor(self, data: Any) -> None:
+        """Write a flat tensor of bytes. A large file gets huge pages as it grows, from which later saves gain too."""
+        end = self.tell() + len(data)
+        if end > max(self._allocated_bytes, HUGE_PAGE_BYTES):
+            end += -end % HUGE_PAGE_BYTES
+            allocate_huge_pages(self.fileno(), self._allocated_bytes, end)
+            self._allocated_bytes = end
+        self.writelines(read_chunks(data))
 
     def close(self) -> None:
         try:
@@ -138,7 +153,7 @@ class PooledWriter:
             file = min(free, key=lambda file: file.stat().st_mtime_ns, default=pool / uuid.uuid4().hex)
             file.touch()
             os.link(file, path)
-        return PooledFile(io.FileIO(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "w"))
+        return PooledFile(path)
 
     @passing_errors()
     def refuse_nested_save(self) -> None:
@@ -188,7 +203,7 @@ class PooledWriter:
         for key, (offset, _) in skeleton.gaps.items():
             storage = storages[key]
             file.seek(offset)
-            file.writelines(read_chunks(torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)))
+            file.write_tensor(torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage))
         file.seek(end)
 
     @passing_errors()
@@ -212,7 +227,7 @@ class PooledWriter:
             for _, tensor in ordered:
                 if tensor.numel():
                     flat = tensor.detach().as_strided([tensor.numel()], [1])
-                    file.writelines(read_chunks(flat.view(sys.modules["torch"].uint8)))
+                    file.write_tensor(flat.view(sys.modules["torch"].uint8))
         return True
 
 
