@@ -70,7 +70,8 @@ class CheckpointCoordinator:
         self.scanner = RunScanner(pod.config, pod.boot_id, self.store, store_error)
         self.restorer = Restorer(ThreadPoolExecutor(1, "restore"), on_change)
         self.requests = SaveRequester(
-            Orders(overhead_fraction=pod.config.save_overhead_fraction, runs_user_hooks=pod.config.runs_user_hooks)
+            Orders(overhead_fraction=pod.config.save_overhead_fraction, runs_user_hooks=pod.config.runs_user_hooks),
+            get_copy_seconds=lambda: self.replicator.copy_seconds,
         )
         self.inputs: dict[str, str] = {}
         """The digest of each file of the uploaded code by its path. The job's `Project` fills this in."""

@@ -68,6 +68,8 @@ class Replicator:
         self._local_tiers: Tiers = {}
         self.replica_tiers: Tiers = {}
         """The memory tiers that hold replicas for the ranks of the previous slot."""
+        self.copy_seconds = 0.0
+        """The time that a copy needs, or 0 if that is unknown. The ranks leave at least this much between two saves."""
 
     def apply_directive(self, directive: Directive) -> None:
         if directive.slot == SPARE:
@@ -147,7 +149,9 @@ class Replicator:
                 )
 
     async def _replicate(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
+        began_at = time.monotonic()
         outcome = await run_in_thread(self._threads, lambda: self._store_replica(attempt, listener, checkpoint))
+        self._record_duration(time.monotonic() - began_at, outcome)
         if outcome is None or isinstance(outcome, (TransferCanceledError, BuffersBusyError)):
             self._failing_since = None
             return
@@ -156,6 +160,15 @@ class Replicator:
         is_expected = isinstance(outcome, (DamagedCheckpointError, StoreUnreachableError, MemoryTierError, OSError))
         message = f"cannot replicate the peer's checkpoint {checkpoint}: {outcome}"
         self._errors.log(message, key=str(outcome), bug=None if is_expected else outcome)
+
+    def _record_duration(self, seconds: float, error: BaseException | None) -> None:
+        if error is None:
+            self.copy_seconds = seconds
+        elif isinstance(error, DamagedCheckpointError):
+            # A later save has overwritten the source. Unless the saves slow down, no copy would ever be completed.
+            self.copy_seconds = max(self.copy_seconds, seconds)
+        elif isinstance(error, StoreUnreachableError):
+            self.copy_seconds = 0.0  # A missing peer delays no save.
 
     def _store_replica(self, attempt: Directive, listener: Listener, checkpoint: CheckpointId) -> None:
         def is_needed() -> bool:

@@ -5,6 +5,7 @@ call it.
 """
 
 import logging
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,7 +27,8 @@ _URGENCY = (StopSave.SAVING, StopSave.POSSIBLE, StopSave.SAVED, StopSave.IMPOSSI
 class SaveRequester:
     """The requests of one pod. Other threads may set `automatic_directory` and `automatic_obstacle`."""
 
-    def __init__(self, initial: Orders) -> None:
+    def __init__(self, initial: Orders, get_copy_seconds: Callable[[], float] = lambda: 0.0) -> None:
+        self._get_copy_seconds = get_copy_seconds
         self._initial = self._orders = initial
         self._written: Orders | None = None
         self._attempt_dir: Path | None = None
@@ -83,7 +85,11 @@ class SaveRequester:
 
     def _write_orders(self) -> None:
         directory = self.automatic_directory
-        orders = replace(self._orders, automatic_directory=None if directory is None else str(directory))
+        orders = replace(
+            self._orders,
+            automatic_directory=None if directory is None else str(directory),
+            copy_seconds=self._get_copy_seconds(),
+        )
         if self._attempt_dir is None or orders == self._written:
             return
         try:

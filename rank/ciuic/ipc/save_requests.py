@@ -24,8 +24,8 @@ reuse."""
 class Orders:
     """The saves that the agent wants from the pod's ranks.
 
-    A script without a checkpoint directory gets none. The built-in trainer reads only the request and the failure
-    interval.
+    A script without a checkpoint directory gets none. The built-in trainer reads only the request, the failure
+    interval and the duration of a copy.
     """
 
     request_id: str = ""
@@ -42,6 +42,8 @@ class Orders:
     """The expected time between two failures of the job."""
     cost_seconds: float = 0.0
     """The pause of a periodic save as any attempt has last measured it, or 0 if none has."""
+    copy_seconds: float = 0.0
+    """The time that this pod needs to copy a save from its peer, or 0 if that is unknown."""
     runs_user_hooks: bool = False
     """Whether an automatic save may call save hooks from the user's own code."""
     automatic_directory: str | None = None

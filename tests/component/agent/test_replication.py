@@ -6,18 +6,22 @@ import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import psutil
 import pytest
 
+from ciuic.ipc.attempt_directory import read_instruction
+from ciuic.ipc.save_requests import Orders
 from ciuic.protocol.records import CheckpointId
-from ciuic_agent.peers import heartbeat
+from ciuic_agent.peers import heartbeat, replicator
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.parts import copy_parts
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.saves.requests import SaveRequester
 from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, Handoff, Listener, Peer
@@ -168,10 +172,10 @@ async def start_peers(tmp_path: Path) -> tuple[list[Launcher], Replicator, PeerM
     config = agent_config(nodes=2, ranks_per_node=2, memory_peers=1)
     launchers = [Launcher(config, {}, tmp_path / str(slot), tmp_path / f"scratch-{slot}") for slot in SLOTS]
     source, holder = (Replicator(config, launcher) for launcher in launchers)
-    for slot, replicator in enumerate((source, holder)):
+    for slot, pod in enumerate((source, holder)):
         directive = Directive(attempt=1, run=True, slot=slot, lineage=(Attempt(attempt=1),), token="token")
-        replicator.apply_directive(directive)
-        replicator.begin_attempt(directive)
+        pod.apply_directive(directive)
+        pod.begin_attempt(directive)
     server = PeerMonitor(heartbeat.create_identity(), "127.0.0.1", source)
     await server.start()
     return launchers, holder, server
@@ -202,6 +206,40 @@ async def test_complete_replica_is_retained_until_the_next_is_complete(
         assert holder.list_replicas() == (CheckpointId(1, 1),)
         assert (holder.get_failing_seconds(math.inf) > 0) == (step > 1)
     await server.stop()
+
+
+async def test_ranks_learn_how_long_a_copy_takes_unless_the_peer_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    launchers, holder, server = await start_peers(tmp_path)
+    listener = server.listener
+    assert listener is not None
+    requester = SaveRequester(Orders(), lambda: holder.copy_seconds)
+    requester.begin_attempt(tmp_path)
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(replicator, "time", SimpleNamespace(monotonic=lambda: clock.now))
+
+    async def copy(step: int, seconds: float, *, is_overwritten: bool = False) -> float:
+        def copy_slowly(*arguments: Any) -> None:
+            clock.now += seconds
+            copy_parts(*arguments)
+
+        monkeypatch.setattr(replicator, "copy_parts", copy_slowly)
+        for tier in launchers[0].get_tiers(0).values():
+            tier.prepare(1, 2)
+            tier.write(CheckpointId(step, 1 + is_overwritten), persist=False, chunks=[memoryview(b"1")], size_bytes=1)
+        holder.handle_offer(0, listener, msgspec.json.encode((CheckpointId(step, 1),)))
+        assert holder._transfer is not None
+        await holder._transfer
+        requester.poll()
+        return (read_instruction(tmp_path, Orders) or Orders()).copy_seconds
+
+    assert await copy(1, 60) == 60
+    assert await copy(2, 40) == 40
+    assert await copy(3, 1, is_overwritten=True) == 40
+    assert await copy(4, 80, is_overwritten=True) == 80
+    await server.stop()
+    assert await copy(5, 100) == 0
 
 
 async def test_replicas_of_uploaded_shards_stay_marked_for_upload(

@@ -14,6 +14,8 @@ from ciuic_api.training.snapshot_layout import MAX_SAVE_INTERVAL_SECONDS
 OVERHEAD_FRACTION = 0.02
 SNAPSHOTS_PER_UPLOAD = 10
 """An upload does not pause training, but it takes much longer than a snapshot, and loads the network and the store."""
+FASTEST_BYTES_PER_SECOND = 1e9
+"""That load follows a snapshot's size, so snapshots that are faster than this make uploads no more frequent."""
 
 
 class SaveVote(NamedTuple):
@@ -29,16 +31,17 @@ class SaveSchedule:
     def __init__(self, env: RankEnv, shard_bytes: int, now: float, *, has_buffers: bool) -> None:
         self._schedules_snapshots = has_buffers and env.memory_every_steps is None
         self._schedules_uploads = env.checkpoint_every_steps is None
-        self._intervals_per_upload = SNAPSHOTS_PER_UPLOAD if has_buffers else 1
+        self._has_buffers = has_buffers
+        self._shard_bytes = shard_bytes
         self._saves = Schedule(0, now, OVERHEAD_FRACTION, shard_bytes / ASSUMED_BYTES_PER_SECOND, is_measured=False)
         # The first save of each attempt is stored. Otherwise, a job that often restarts from memory would store none.
-        self._upload_due_at = now + self._limit_seconds(1)
+        self._upload_due_at = now + self._choose_save_seconds()
         self._request_id = self._answered_id = ""
 
     def vote(self, now: float, orders: Orders) -> SaveVote:
-        self._saves.failure_interval_seconds = orders.failure_interval_seconds
+        self._saves.apply_orders(orders)
         self._request_id = orders.request_id
-        interval_seconds = self._limit_seconds(1)
+        interval_seconds = self._choose_save_seconds()
         snapshot = self._schedules_snapshots and now >= self._saves.saved_at + interval_seconds
         # This snapshot is uploaded if the next one would come too late, so that the upload needs no pause of its own.
         next_chance_at = now + interval_seconds if snapshot else now
@@ -57,8 +60,12 @@ class SaveSchedule:
             saves.record_pause(now - began_at)
         if is_upload:
             self._answered_id = self._request_id
-            self._upload_due_at = now + self._limit_seconds(1 if was_skipped else self._intervals_per_upload)
+            is_next_save = was_skipped or not self._has_buffers
+            self._upload_due_at = now + (self._choose_save_seconds() if is_next_save else self._choose_upload_seconds())
 
-    def _limit_seconds(self, intervals: int) -> float:
-        """Return the duration of a number of intervals, up to the longest time without a save."""
-        return min(intervals * self._saves.interval_seconds, MAX_SAVE_INTERVAL_SECONDS)
+    def _choose_save_seconds(self) -> float:
+        return min(self._saves.interval_seconds, MAX_SAVE_INTERVAL_SECONDS)
+
+    def _choose_upload_seconds(self) -> float:
+        cost_seconds = max(self._saves.cost_seconds, self._shard_bytes / FASTEST_BYTES_PER_SECOND)
+        return min(SNAPSHOTS_PER_UPLOAD * self._saves.choose_seconds(cost_seconds), MAX_SAVE_INTERVAL_SECONDS)

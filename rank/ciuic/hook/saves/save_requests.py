@@ -30,7 +30,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -289,7 +289,7 @@ class _Loop:
 
         if schedule is not None:
             schedule.measure(step, now)
-            schedule.failure_interval_seconds = orders.failure_interval_seconds
+            schedule.apply_orders(orders)
         votes = self._collect_votes(step, wants_stop, request_id)
         timeout_seconds = SCHEDULED_TIMEOUT_SECONDS
         if not is_scheduled:
@@ -321,6 +321,7 @@ class _Loop:
             "request": request_id,
             "has saved": checkpoints.saves.has_saved_step(step),
             "no automatic": not self._has_room(),
+            "copying": self._schedule is not None and self._schedule.needs_time_for_copy(time.monotonic()),
             "user hook": self._find_user_hook(),
             "prefers automatic": self._orders.prefers_automatic,
         }
@@ -334,7 +335,7 @@ class _Loop:
             self._schedule = Schedule(
                 step, now, self._orders.overhead_fraction, cost_seconds, is_measured=self._orders.cost_seconds > 0
             )
-            self._schedule.failure_interval_seconds = self._orders.failure_interval_seconds
+            self._schedule.apply_orders(self._orders)
             self._publish(interval_seconds=self._schedule.interval_seconds)
 
     def _has_room(self) -> bool:
@@ -382,7 +383,7 @@ class _Loop:
             kind = Kind.AUTOMATIC
         elif is_stop or request_id:
             kind = Kind.OWN if has_saved else Kind.REQUESTED
-        elif may_save_automatically and schedule is not None and schedule.is_due(now):
+        elif may_save_automatically and schedule is not None and schedule.is_due(now) and not tally("copying"):
             kind = Kind.AUTOMATIC
         else:
             kind = Kind.NONE
@@ -558,9 +559,13 @@ def _delete_older_saves(root: Path) -> None:
             shutil.rmtree(path, ignore_errors=True)
 
 
+_to_path = lru_cache(1)(Path)
+"""The orders are read after each step, and building a path takes longer than checking the file."""
+
+
 def _read_orders() -> Orders | None:
     directory = os.environ.get(ATTEMPT_DIR)
-    return read_instruction(Path(directory), Orders) if directory else None
+    return read_instruction(_to_path(directory), Orders) if directory else None
 
 
 def _open_meetings(saver: Saver, prefix: str) -> Meetings | None:

@@ -3,7 +3,7 @@
 import math
 import os
 
-from ciuic.ipc.save_requests import MIN_INTERVAL_ENV
+from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Orders
 
 MIN_INTERVAL_SECONDS = 5.0
 """More frequent saves would gain less time than a restart takes."""
@@ -20,15 +20,18 @@ OWN_SAVE_GAP = 0.5
 """A save that is closer than this share of the interval to the script's next own one costs more than it can recover."""
 
 
-def choose_interval_seconds(cost_seconds: float, failure_interval_seconds: float, overhead_fraction: float) -> float:
+def choose_interval_seconds(
+    cost_seconds: float, failure_interval_seconds: float, overhead_fraction: float, copy_seconds: float = 0.0
+) -> float:
     """Return the training time between two saves that each pause it for `cost_seconds`.
 
     The optimum minimizes the sum of the pauses and the repeated work (Young, 1974; Daly, 2006). Saves never take more
-    than `overhead_fraction` of the time.
+    than `overhead_fraction` of the time. They also leave `copy_seconds` for the copy to the peer, which fails if its
+    source is overwritten.
     """
     optimal_seconds = math.sqrt(2 * cost_seconds * failure_interval_seconds)
     wanted_seconds = min(optimal_seconds, cost_seconds / NEGLIGIBLE_FRACTION)
-    return max(wanted_seconds, cost_seconds / overhead_fraction, MIN_INTERVAL_SECONDS)
+    return max(wanted_seconds, cost_seconds / overhead_fraction, copy_seconds, MIN_INTERVAL_SECONDS)
 
 
 class Schedule:
@@ -45,6 +48,7 @@ class Schedule:
         self.is_measured = is_measured
         """Whether `cost_seconds` is from a save after the warmup, in this attempt or an earlier one."""
         self.failure_interval_seconds = 0.0
+        self.copy_seconds = 0.0
         self._save_count = 0
         self.saved_at = self.began_at = now
         """The monotonic time at which the last save of any kind ended."""
@@ -56,11 +60,23 @@ class Schedule:
 
     @property
     def interval_seconds(self) -> float:
+        return self.choose_seconds(self.cost_seconds)
+
+    def choose_seconds(self, cost_seconds: float) -> float:
+        """Return the interval that this job would have if a save had the given cost."""
         if MIN_INTERVAL_ENV in os.environ:
             return float(os.environ[MIN_INTERVAL_ENV])
-        if not self.is_measured:  # Find the real cost as soon as the limit allows.
-            return choose_interval_seconds(self.cost_seconds, 0.0, self._overhead_fraction)
-        return choose_interval_seconds(self.cost_seconds, self.failure_interval_seconds, self._overhead_fraction)
+        # Until the real cost is known, the saves come as soon as the limit allows.
+        failure_seconds = self.failure_interval_seconds if self.is_measured else 0.0
+        return choose_interval_seconds(cost_seconds, failure_seconds, self._overhead_fraction, self.copy_seconds)
+
+    def apply_orders(self, orders: Orders) -> None:
+        self.failure_interval_seconds = orders.failure_interval_seconds
+        self.copy_seconds = orders.copy_seconds
+
+    def needs_time_for_copy(self, now: float) -> bool:
+        """Return whether this pod's copy rules out a periodic save. Its duration differs between the pods."""
+        return now - self.saved_at < min(self.copy_seconds, self.interval_seconds)
 
     def is_due(self, now: float) -> bool:
         is_near_own_save = abs(self._next_own_save_at - now) < OWN_SAVE_GAP * self.interval_seconds

@@ -24,10 +24,11 @@ def list_saves(
     upload_steps: int | None = None,
     has_buffers: bool = True,
     are_skipped: bool = False,
+    shard_bytes: int = 11 * 10**9,
 ) -> tuple[list[int], list[int]]:
     """Return the steps of all saves for which the schedule votes, and those of the uploads among them."""
     env = replace(single_rank_env(directory), memory_every_steps=snapshot_steps, checkpoint_every_steps=upload_steps)
-    schedule = SaveSchedule(env, 11 * 10**9, 0, has_buffers=has_buffers)
+    schedule = SaveSchedule(env, shard_bytes, 0, has_buffers=has_buffers)
     saves: list[int] = []
     uploads = []
     for step in range(1, STEPS):
@@ -58,6 +59,19 @@ def test_saves_take_two_percent_unless_the_store_would_fall_behind(
 def test_failures_make_only_snapshots_more_frequent(tmp_path: Path, failure_seconds: int, snapshot_steps: int) -> None:
     saves, uploads = list_saves(tmp_path, 5, Orders(failure_interval_seconds=failure_seconds))
     assert saves[-1] - saves[-2] == snapshot_steps and uploads[-1] - uploads[-2] > 1500
+
+
+def test_shorter_pause_gives_more_snapshots_but_no_more_uploads(tmp_path: Path) -> None:
+    orders = Orders(failure_interval_seconds=3600)
+    slow_saves, slow_uploads = list_saves(tmp_path, 1, orders, shard_bytes=10**9)
+    saves, uploads = list_saves(tmp_path, 0.25, orders, shard_bytes=10**9)
+    assert len(saves) > 1.9 * len(slow_saves)
+    assert uploads[-1] - uploads[-2] >= slow_uploads[-1] - slow_uploads[-2]
+
+
+def test_snapshots_leave_time_for_the_copy_to_the_peer(tmp_path: Path) -> None:
+    saves, _ = list_saves(tmp_path, 0.25, Orders(failure_interval_seconds=3600, copy_seconds=134))
+    assert {later - earlier for earlier, later in pairwise(saves)} == {134}
 
 
 def test_explicit_snapshot_interval_keeps_the_bound_for_uploads(tmp_path: Path) -> None:

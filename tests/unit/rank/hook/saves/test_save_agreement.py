@@ -328,6 +328,33 @@ def test_interval_follows_the_pause_and_the_failure_rate(
     assert wanted_seconds <= interval_seconds <= wanted_seconds + 2 * step_seconds
 
 
+def test_the_slowest_copy_delays_the_periodic_saves_of_all_pods_but_not_the_save_before_a_stop(
+    run_ranks: Callable[..., None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Each step takes 10 s. The pod with the fast copy comes last, so it decides the meetings."""
+
+    def make_rank(copy_seconds: float) -> Rank:
+        directory = str(tmp_path / str(copy_seconds))
+        orders = Orders(
+            prefers_automatic=True, overhead_fraction=0.02, copy_seconds=copy_seconds, automatic_directory=directory
+        )
+
+        def get_orders(step: int) -> Orders:
+            clock.now = 10.0 * step
+            threading.Event().wait(0.02 if copy_seconds < 10 else 0)
+            return replace(orders, is_stopping=step == 10)
+
+        return Rank(get_orders)
+
+    clock = threading.local()
+    monkeypatch.delenv(MIN_INTERVAL_ENV)
+    monkeypatch.setattr(protocol, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    ranks = make_rank(1), make_rank(35)
+    run_ranks(*ranks)
+    for rank in ranks:
+        assert rank.saves[:3] == [("automatic", 5), ("automatic", 9), ("automatic", 10)]
+
+
 @pytest.mark.parametrize(("own_seconds", "due_seconds"), [(4500, 2800), (3600, 3600 + 1400)])
 def test_no_automatic_save_comes_shortly_before_an_own_one(own_seconds: int, due_seconds: int) -> None:
     """The interval is 2,800 s. A save that waits for the script's next one is made after all if that does not come."""
