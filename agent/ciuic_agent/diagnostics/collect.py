@@ -20,6 +20,7 @@ from msgspec.structs import asdict
 from ciuic.ipc import flight_recorder, fork_points
 from ciuic.system import cgroup_memory, procfs
 from ciuic.system.procfs import list_descendants
+from ciuic_agent.ranks.activity import read_traffic
 from ciuic_agent.ranks.reporting import RankInfo
 from ciuic_api.frames import is_wrapper
 from ciuic_api.signatures import SIGNATURES, Scope
@@ -145,6 +146,7 @@ def _inspect_rank(root_pid: int, target: RankInfo, rank_count: int) -> tuple[Sta
         process_state=state,
         cpu_share=cpu_share,
         busy_children=any(child["process_state"] in ("R", "D") for child in children["children"]),
+        has_traffic_counters=bool(read_traffic([pid])),
         frames=main_frames,
         collectives=select_for_report(calls, rank_count),
         transfers=transfers,

@@ -492,6 +492,9 @@ class Launcher:
         if not self.command and has_several_ranks and "PYTORCH_ALLOC_CONF" not in self._environ:
             reason = "avoids a cache flush in every step when GPU memory is nearly full"
             defaults["PYTORCH_CUDA_ALLOC_CONF"] = ("expandable_segments:True", reason)
+        # PyTorch 2.10 records nothing by default. This name would take precedence over the user's older one.
+        if self.command and "TORCH_NCCL_TRACE_BUFFER_SIZE" not in self._environ:
+            defaults["TORCH_FR_BUFFER_SIZE"] = ("2000", "the flight recorder shows in which collective ranks hang")
         defaults |= {variable.name: (variable.value, variable.reason) for variable in self.preflight_variables}
         variables = []
         for name, (value, reason) in defaults.items():

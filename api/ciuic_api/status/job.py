@@ -575,7 +575,10 @@ class InternalState(Schema):
     diagnostics_request_id: int = 0
     """The ID of the latest request to the agents to collect diagnostics."""
     diagnostics_request_time: str | None = None
-    """When the operator requested diagnostics for the current stall, in RFC 3339 format."""
+    """When the operator last requested diagnostics for the current stall, in RFC 3339 format."""
+    earlier_stacks_hash: str | None = None
+    """Hash of the first complete stack traces of the current stall. It is set when they are requested again, and is
+    empty if no earlier read was complete."""
 
 
 STATUS_GROUPS: dict[str, type[Schema]] = {

@@ -184,6 +184,8 @@ class Stack(Message, frozen=True, kw_only=True):
     """The CPU usage of the process while it was sampled, where 1.0 is one core."""
     busy_children: bool = False
     """Whether a child process was running or waiting for I/O."""
+    has_traffic_counters: bool = False
+    """Whether the kernel shows the TCP traffic of the process, so that a stall means that no data moves."""
     frames: Annotated[tuple[Frame, ...], limit(12, is_detail=True)] = ()
     """The main thread's frames as `file:line function`, innermost first. Empty if the stack could not be read."""
     collectives: Annotated[tuple[Collective, ...], limit(256, keeps_end=True, is_detail=True)] = ()

@@ -304,7 +304,7 @@ def set_warning(world: World, status: JobStatus, reason: Reason, detection: Dete
 
 def clear_stall(world: World, status: JobStatus) -> JobStatus:
     """Clear the NoProgress warning and the diagnostics request after ranks have made progress or exited."""
-    status = update_status(status, diagnostics_request_time=None)
+    status = update_status(status, diagnostics_request_time=None, earlier_stacks_hash=None)
     return set_warning(world, status, Reason.NO_PROGRESS, None)
 
 

@@ -10,7 +10,8 @@ Heartbeats
 Each rank records its step and phase in shared memory, and each agent pings its neighbors.
 
 - `hang_detection` finds that all ranks have stalled, and `hang_attribution` finds the rank that blocks the others.
-  The rule is `planner.recovery.hang.handle_hang`.
+  `hang_proof` finds that all are blocked in one collective, and `stack_reads` repeats a read that has failed. The rule
+  is `planner.recovery.hang.handle_hang`.
 - `heartbeats` finds lost pods and network partitions. The rule is `planner.recovery.fault_rules.handle_lost_pods`.
 - `stragglers` finds slow ranks. They cause a warning, and `planner.recovery.drain.move_pods` moves them on request.
 

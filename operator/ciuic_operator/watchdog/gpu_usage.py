@@ -37,15 +37,24 @@ def map_ranks_to_gpus(reports: Iterable[Report]) -> dict[int, GpuUsage]:
     }
 
 
+def _get_steady_seconds(stall_seconds: float) -> float:
+    return max(MIN_STEADY_SECONDS, stall_seconds / 2)
+
+
+def find_busy_ranks(reports: Iterable[Report], stall_seconds: float) -> set[int]:
+    """Return the ranks whose GPUs are known to be busy during a stall."""
+    gpus = map_ranks_to_gpus(reports)
+    return {rank for rank, gpu in gpus.items() if gpu.busy_seconds >= _get_steady_seconds(stall_seconds)}
+
+
 def find_idle_suspect(reports: Sequence[Report], stall_seconds: float) -> Suspect | None:
     """Return a suspect if all ranks are in a step, a minority of GPUs in one pod are idle, and all others are busy."""
     ranks = [rank for report in reports for rank in report.ranks]
     if any(rank.phase is not Phase.STEP or rank.exit_code is not None for rank in ranks):
         return None
     gpus = map_ranks_to_gpus(reports)
-    steady_seconds = max(MIN_STEADY_SECONDS, stall_seconds / 2)
-    idle = {rank for rank, gpu in gpus.items() if gpu.idle_seconds >= steady_seconds}
-    busy = {rank for rank, gpu in gpus.items() if gpu.busy_seconds >= steady_seconds}
+    idle = {rank for rank, gpu in gpus.items() if gpu.idle_seconds >= _get_steady_seconds(stall_seconds)}
+    busy = find_busy_ranks(reports, stall_seconds)
     idle_pods = sum(any(rank.rank in idle for rank in report.ranks) for report in reports)
     if idle_pods != 1 or len(idle) >= len(busy) or len(idle | busy) < len(ranks):
         return None

@@ -26,6 +26,8 @@ CALLER_FRAMES = 6
 COLLECTIVE_PATHS = ("distributed/", "deepspeed/comm/", "/comm/comm.py", "nccl", "gloo", "saves/meetings.py")
 MODULE_CALL_PATH = "nn/modules/module.py:"
 """These frames differ between ranks at the same location when the startup hook samples a forward pass."""
+REDUCER_PATHS = ("torch/autograd/", "nn/parallel/distributed.py:")
+"""DDP calls its collectives from C++, so a rank that waits for them has its innermost frame here."""
 FRAMEWORK_PATHS = ("torch/", "deepspeed/", "runtime/zero/", "zero/")
 CPU_GROUP_PREFIX = "gloo:"
 """Process groups with this name prefix run collectives on the CPU, so a blocked call is visible in the stack trace."""
@@ -66,7 +68,7 @@ def find_suspect(stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int
     if stopped:
         return Suspect(rank=stopped[0].rank, explanation="its process is stopped by a signal")
     readable = [stack for stack in stacks if stack.frames]
-    lines = {stack.frames[0] for stack in readable if _waits_on_device(stack)}
+    lines = {stack.frames[0] for stack in readable if waits_on_device(stack)}
     waiting = [stack for stack in readable if waits_for_others(stack) or stack.frames[0] in lines]
     absent = [stack for stack in readable if not waits_for_others(stack) and stack.frames[0] not in lines]
     uninterruptible = [stack for stack in stacks if not stack.frames and stack.process_state == "D"]
@@ -94,13 +96,37 @@ def find_suspect(stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int
     return None
 
 
+def find_shared_collective(stacks: Sequence[Stack]) -> str | None:
+    """Name the collective of one process group in which all ranks are blocked, or return None.
+
+    A rank that is still awaited in another group or in a transfer may only be late, so there must be none.
+    """
+    if len(stacks) < 2 or not all(is_blocked(stack) and not stack.transfers for stack in stacks):
+        return None
+    collectives = _list_pending_collectives(stacks)
+    if any(collective.missing for collective in collectives):
+        return None
+    for collective in collectives:
+        if len(set(collective.waiting)) == len(stacks):
+            operations = " or ".join(list(collective.entered)[:2])
+            return f"collective {collective.number} ({operations})"
+    return None
+
+
+def is_blocked(stack: Stack) -> bool:
+    """Return whether a rank can be blocked in a collective. A host that waits for its GPU can be in any line."""
+    if not stack.frames:
+        return False
+    return waits_on_device(stack) or _is_wait(stack.frames[0]) or stack.frames[0].startswith(REDUCER_PATHS)
+
+
 def _find_suspect_in_pipeline(stacks: Sequence[Stack], positions: Mapping[int, tuple[int, int]]) -> Suspect | None:
     """Return the rank at which the chain of waits ends. Return None if every rank waits, as after a link has failed."""
     in_collectives = {rank for collective in _list_pending_collectives(stacks) for rank in collective.waiting}
     running = [
         stack
         for stack in stacks
-        if stack.frames and not (stack.rank in in_collectives or waits_for_others(stack) or _waits_on_device(stack))
+        if stack.frames and not (stack.rank in in_collectives or waits_for_others(stack) or waits_on_device(stack))
     ]
     running.sort(key=lambda stack: (positions.get(stack.rank, (0, 0)), stack.rank))
     awaited = {transfer.peer: (stack.rank, transfer) for stack in stacks for transfer in stack.transfers}
@@ -256,7 +282,7 @@ def _find_mismatch(waiting: Sequence[Stack], positions: Mapping[int, tuple[int, 
 
     Return None for asynchronous GPU collectives.
     """
-    if any(map(_waits_on_device, waiting)):
+    if any(map(waits_on_device, waiting)):
         return None
     callers = Counter(get_caller_frames(stack) for stack in waiting)
     if len(callers) > 1:
@@ -295,7 +321,7 @@ def find_ranks_waiting_for_storage(stacks: Sequence[Stack]) -> list[int]:
     """Return the ranks that wait for an S3 download if all other ranks wait for them, otherwise an empty list."""
     if any(map(is_stopped, stacks)):
         return []
-    if not all(_waits_for_file(stack) or waits_for_others(stack) or _waits_on_device(stack) for stack in stacks):
+    if not all(_waits_for_file(stack) or waits_for_others(stack) or waits_on_device(stack) for stack in stacks):
         return []
     return [stack.rank for stack in stacks if _waits_for_file(stack)]
 
@@ -308,7 +334,7 @@ def is_stopped(stack: Stack) -> bool:
     return stack.process_state in ("T", "t")
 
 
-def _waits_on_device(stack: Stack) -> bool:
+def waits_on_device(stack: Stack) -> bool:
     """Return whether the rank has an unfinished GPU operation, which is asynchronous and not visible in its stack
     trace."""
     return bool(stack.transfers) or any(
@@ -319,7 +345,7 @@ def _waits_on_device(stack: Stack) -> bool:
 def is_in_collective(stack: Stack) -> bool:
     """Return whether the rank is certainly in a collective, and not merely in code of a distributed library."""
     frames = stack.frames[:INNERMOST_FRAMES]
-    return _waits_on_device(stack) or _waits_for_peer(stack) or any("distributed_c10d.py" in frame for frame in frames)
+    return waits_on_device(stack) or _waits_for_peer(stack) or any("distributed_c10d.py" in frame for frame in frames)
 
 
 def waits_for_others(stack: Stack) -> bool:

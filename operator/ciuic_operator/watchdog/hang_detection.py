@@ -8,8 +8,8 @@ A wrong restart destroys more work than a late one, so a hang is established in 
 3. Assessment: `assess_stall` returns how long the stall must last. Weaker evidence means a longer wait, which is
    infinite if the job may be doing legitimate work that nothing reports.
 
-Only a rank that cannot continue gets the short limit. One that sleeps may be waiting for a service, and a hung one can
-spin.
+Only a rank that cannot continue gets the short limit, or a collective that `hang_proof` shows to block all ranks. A
+rank that sleeps may be waiting for a service, and a hung one can spin.
 """
 
 import math
@@ -27,9 +27,10 @@ from ciuic_operator.model.phase_timeouts import (
 )
 from ciuic_operator.model.world import World
 
-from . import ray_actors
+from . import ray_actors, stack_reads
 from .gpu_usage import find_idle_suspect
 from .hang_attribution import Suspect, find_suspect, is_in_collective, is_stopped
+from .hang_proof import BlockedCollective, find_blocked_collective
 
 LAUNCHED_STATES = (AgentState.RUNNING, AgentState.EXITED)
 """Agents in these states have launched their ranks."""
@@ -37,7 +38,7 @@ EARLY_CHECK_SECONDS = 90.0
 """The short limit, for a rank that is stopped, has exited or has a confirmed GPU fault.
 
 Any other stall in a script's training loop gets a warning then, once its step times are known, and later if they are
-long.
+long. That is also the limit for a Gloo collective that blocks all ranks.
 """
 MAX_GROUP_TIMEOUT_SECONDS = 7200.0
 """A script's own timeout delays a restart up to this duration. Defaults and copied configurations often allow years,
@@ -196,11 +197,31 @@ class StallAssessment:
     """The reason why `hang_seconds` can be shorter than the timeout, as a clause that follows "because"."""
     is_extended: bool = False
     """Whether the stall would already be a hang if the script had not raised its process group's timeout."""
+    collective: BlockedCollective | None = None
+    """The collective in which all ranks are blocked, whether or not that proves a hang."""
 
 
 def assess_stall(world: World, stall: Stall, stacks: Sequence[Stack]) -> StallAssessment:
-    """Decide when a stall is a hang. A script's own timeout extends the wait, unless a rank cannot continue."""
-    verdict = _weigh_evidence(world, stall, stacks)
+    """Decide when a stall is a hang. A collective that blocks all ranks can only shorten the wait."""
+    verdict = _apply_script_timeout(world, stall, _weigh_evidence(world, stall, stacks))
+    blocked = find_blocked_collective(world, stacks, stall.seconds, _get_warning_seconds(world))
+    if blocked is not None and blocked.is_confirmed and blocked.hang_seconds < verdict.hang_seconds:
+        verdict = StallAssessment(verdict.suspect, blocked.hang_seconds, blocked.evidence)
+    return replace(verdict, collective=blocked)
+
+
+def needs_another_read(world: World, stall: Stall, stacks: Sequence[Stack], verdict: StallAssessment) -> bool:
+    """Return whether to read the stacks again now, because some are unread or a proof awaits its confirmation."""
+    if stack_reads.get_read_age_seconds(world) < stack_reads.MIN_GAP_SECONDS:
+        return False
+    if not stack_reads.is_complete(world, stacks):
+        return stack_reads.is_repeat_due(world, stall.seconds, stall.limit_seconds)
+    blocked = verdict.collective
+    return blocked is not None and not blocked.is_confirmed and stall.seconds >= blocked.hang_seconds
+
+
+def _apply_script_timeout(world: World, stall: Stall, verdict: StallAssessment) -> StallAssessment:
+    """Extend the wait to the script's own timeout, unless a rank cannot continue."""
     script_seconds = _find_script_timeout(world, verdict.suspect)
     if verdict.early_evidence or script_seconds <= verdict.hang_seconds:
         return verdict

@@ -89,6 +89,7 @@ MORE = pytest.mark.suite("components")
         pytest.param("nccl", "wrong-collective", "main", marks=MORE),
         pytest.param("nccl", "wrong-group", "main", marks=MORE),
         pytest.param("nccl", "missing", "barrier", marks=MORE),
+        pytest.param("nccl", "link", "collective 26 (all_reduce)", marks=MORE),
         pytest.param("nccl-legacy", "loop", "busy_loop", marks=MORE),
     ],
 )
@@ -124,8 +125,12 @@ async def test_hang_is_attributed_to_the_blocking_rank(
     if os.environ.get("GOLDEN") == "write":
         (DIRECTORY / f"{backend}-{mode}.json").write_bytes(msgspec.json.format(msgspec.json.encode(hang)) + b"\n")
     verdict = hang_attribution.find_suspect(hang.stacks, hang.places)
+    if mode == "link":
+        assert verdict is None and hang_attribution.find_shared_collective(hang.stacks) == place
+        return
     assert verdict is not None, diagnostics
     assert verdict.rank == SUSPECT_RANK
     frames = next(stack.frames for stack in hang.stacks if stack.rank == SUSPECT_RANK)
     assert place in (verdict.explanation if mode == "stopped" else frames[0])
     assert any(stack.collectives for stack in diagnostics.stacks), "the ranks dumped their collectives"
+    assert all(stack.has_traffic_counters for stack in diagnostics.stacks)

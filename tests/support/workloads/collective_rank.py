@@ -87,6 +87,8 @@ def main(mode: str, backend: str) -> None:
                     torch.distributed.broadcast(value, src=0)
                 case "wrong-group":
                     torch.distributed.all_reduce(value, group=clone)
+                case "link":  # The fake NCCL never completes a call whose sizes differ, and the records show no size.
+                    value = torch.ones(8, device=device)
                 case "missing":
                     torch.distributed.barrier()
                     continue

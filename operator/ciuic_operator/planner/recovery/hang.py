@@ -2,7 +2,7 @@
 
 A job is stalled when fresh reports from all slots show that every rank has exceeded its phase timeout. The operator
 then collects diagnostics. A stall is confirmed as a hang if a second signal points to a cause, or if it lasts several
-times the timeout.
+times the timeout. While it waits, it asks again for diagnostics that are incomplete or need a confirmation.
 """
 
 import math
@@ -16,7 +16,7 @@ from ciuic_api.spec.watchdog import Detector
 from ciuic_api.status.job import JobStatus
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import Diagnostics, Stack
-from ciuic_operator.model.plan import Notice, Plan, make_wait_plan, set_warning
+from ciuic_operator.model.plan import Notice, Plan, keep_state, make_wait_plan, set_warning
 from ciuic_operator.model.status import (
     find_warning,
     join_sentences,
@@ -25,7 +25,7 @@ from ciuic_operator.model.status import (
     update_status,
 )
 from ciuic_operator.model.world import World
-from ciuic_operator.watchdog import gpu_faults, gpu_usage, hang_attribution
+from ciuic_operator.watchdog import gpu_faults, gpu_usage, hang_attribution, stack_reads
 from ciuic_operator.watchdog.faults import Fault, find_gpu_faults
 from ciuic_operator.watchdog.hang_detection import (
     Stall,
@@ -35,6 +35,7 @@ from ciuic_operator.watchdog.hang_detection import (
     find_stall,
     find_stalled_command,
     has_passed_short_limit,
+    needs_another_read,
 )
 from ciuic_operator.watchdog.heartbeats import find_partition_for_stall
 
@@ -44,6 +45,8 @@ DIAGNOSTICS_TIMEOUT_SECONDS = 10.0
 """The operator waits this long for stack traces before it decides without the missing ones."""
 EXTENDED_FINDING = "ProcessGroupTimeout"
 """This finding of the NoProgress warning sends a second alert when only the script's own timeout delays the restart."""
+REREAD_FINDING = "StacksReadAgain"
+"""This finding updates the warning when a later read has completed or refuted what the first one showed."""
 
 
 def handle_hang(world: World) -> Plan | None:
@@ -59,6 +62,8 @@ def handle_hang(world: World) -> Plan | None:
         return None
     summary = _describe_stall(world, stall)
     status, diagnostics = collect_diagnostics(world)
+    if diagnostics is None and status.earlier_stacks_hash is not None:
+        return keep_state(world)  # The message of the earlier read stays until this one arrives.
     if diagnostics is None:
         return wait_for_diagnostics(world, status, summary)
     return _judge_stall(world, stall, summary, diagnostics)
@@ -71,18 +76,14 @@ def _judge_stall(world: World, stall: Stall, summary: str, diagnostics: Mapping[
     stacks = [stack for bundle in diagnostics.values() for stack in bundle.stacks]
     verdict = assess_stall(world, stall, stacks)
     suspect = verdict.suspect
-    fault = None
-    if stall.seconds >= stall.limit_seconds and math.isfinite(verdict.hang_seconds):
-        fault = _find_driver_fault(world, summary, suspect) or _find_network_fault(world, stall, summary)
+    if verdict.collective is not None:
+        summary = f"{summary} All ranks wait in {verdict.collective.name}."
+    fault = _find_infrastructure_fault(world, stall, summary, verdict)
     if fault is None and _is_storage_outage(world, stacks, suspect):
         message = f"No rank has made progress since step {world.current_step} because ranks are waiting for data files."
         return _report_stall(world, status, message, remedy="Check the storage. Training continues when it responds.")
     if fault is None and stall.seconds < verdict.hang_seconds:
-        notice = Notice(join_sentences(summary, _describe_verdict(world, verdict)))
-        if verdict.is_extended:
-            remedy = "If the job hangs, run `kubectl deepseek restart`. To restart sooner, set watchdog.timeouts."
-            notice = notice._replace(remedy=remedy, findings=(EXTENDED_FINDING,))
-        return _warn(world, status, notice)
+        return _keep_waiting(world, stall, summary, stacks, verdict)
     if stall.seconds < stall.limit_seconds and verdict.early_evidence:
         summary = f"{summary} This counts as a hang before the timeout, because {verdict.early_evidence}."
     if fault is None:
@@ -94,6 +95,23 @@ def _judge_stall(world: World, stall: Stall, summary: str, diagnostics: Mapping[
         return _report_stall(world, status, message, fault)
     fault = attach_diagnostics(world, status, replace(fault, seconds_ago=stall.seconds), diagnostics)
     return restart_or_fail(world, status, fault)
+
+
+def _keep_waiting(world: World, stall: Stall, summary: str, stacks: list[Stack], verdict: StallAssessment) -> Plan:
+    """Warn of a stall that is not a hang yet, and request the stacks again if that is due."""
+    status = world.job.status
+    is_complete = stack_reads.is_complete(world, stacks)
+    notice = Notice(join_sentences(summary, _describe_verdict(world, verdict)))
+    if verdict.is_extended:
+        remedy = "If the job hangs, run `kubectl deepseek restart`. To restart sooner, set watchdog.timeouts."
+        notice = notice._replace(remedy=remedy, findings=(EXTENDED_FINDING,))
+    if is_complete and status.earlier_stacks_hash is not None:
+        notice = notice._replace(findings=(*notice.findings, REREAD_FINDING))
+    if not needs_another_read(world, stall, stacks, verdict):
+        return _warn(world, status, notice)
+    stacks_hash = status.earlier_stacks_hash or (stack_reads.hash_stacks(stacks) if is_complete else "")
+    status = update_status(_request_diagnostics(world), earlier_stacks_hash=stacks_hash)
+    return replace(_warn(world, status, notice), urgent=True, recheck_after=1.0)
 
 
 def report_stalled_command(world: World) -> Plan | None:
@@ -176,8 +194,7 @@ def collect_diagnostics(world: World) -> tuple[JobStatus, dict[int, Diagnostics]
     """
     status = world.job.status
     if status.diagnostics_request_time is None:
-        number = status.diagnostics_request_id + 1
-        return update_status(status, diagnostics_request_id=number, diagnostics_request_time=timestamp(world.now)), None
+        return _request_diagnostics(world), None
     request = (status.attempt, status.diagnostics_request_id)
     bundles = {
         slot: report.diagnostics
@@ -189,6 +206,12 @@ def collect_diagnostics(world: World) -> tuple[JobStatus, dict[int, Diagnostics]
     if not world.working_slots <= bundles.keys() and 0 <= waited_seconds < DIAGNOSTICS_TIMEOUT_SECONDS:
         return status, None
     return status, bundles
+
+
+def _request_diagnostics(world: World) -> JobStatus:
+    status = world.job.status
+    number = status.diagnostics_request_id + 1
+    return update_status(status, diagnostics_request_id=number, diagnostics_request_time=timestamp(world.now))
 
 
 def attach_diagnostics(world: World, status: JobStatus, fault: Fault, diagnostics: Mapping[int, Diagnostics]) -> Fault:
@@ -266,6 +289,10 @@ def _describe_verdict(world: World, verdict: StallAssessment) -> str:
     evidence = "Stack traces show no suspect rank." if len(world.ranks) != 1 else ""
     if suspect is not None and suspect.rank is not None:
         evidence = f"{suspect.label} may be {_describe_blocking(world)}: {suspect.explanation}"
+    blocked = verdict.collective
+    if blocked is not None and blocked.hang_seconds < verdict.hang_seconds:
+        limit = f"If the stacks stay the same, the stall will be treated as a hang after {int(blocked.hang_seconds)} s."
+        return join_sentences(evidence, limit)
     if verdict.is_extended:
         evidence = join_sentences(
             evidence, "The job keeps waiting because the script has raised its process group's timeout."
@@ -291,6 +318,16 @@ def _is_storage_outage(world: World, stacks: list[Stack], suspect: hang_attribut
         return True
     ranks = (rank for report in world.reports.values() for rank in report.ranks if rank.exit_code is None)
     return suspect is None and all(rank.phase == Phase.DATA for rank in ranks)
+
+
+def _find_infrastructure_fault(world: World, stall: Stall, summary: str, verdict: StallAssessment) -> Fault | None:
+    """Attribute a stall to a GPU driver or a partition, once its timeout has passed or a collective proves a hang."""
+    blocked = verdict.collective
+    if blocked is not None and blocked.is_confirmed:
+        stall = replace(stall, limit_seconds=min(stall.limit_seconds, blocked.hang_seconds))
+    if stall.seconds < stall.limit_seconds or math.isinf(verdict.hang_seconds):
+        return None
+    return _find_driver_fault(world, summary, verdict.suspect) or _find_network_fault(world, stall, summary)
 
 
 def _find_driver_fault(world: World, summary: str, suspect: hang_attribution.Suspect | None) -> Fault | None:

@@ -104,6 +104,15 @@ def test_listener_is_not_used_for_another_rendezvous_port(tmp_path: Path) -> Non
     assert launcher.get_listener_fd("127.0.0.1:1") is None
 
 
+@pytest.mark.parametrize(
+    ("given", "size"),
+    [({}, "2000"), ({"TORCH_FR_BUFFER_SIZE": "0"}, "0"), ({"TORCH_NCCL_TRACE_BUFFER_SIZE": "0"}, None)],
+)
+def test_flight_recorder_is_on_unless_the_user_has_set_it(tmp_path: Path, given: dict[str, str], size: str) -> None:
+    launcher = Launcher(agent_config(command=("python", "train.py")), CONTAINER_ENV | given, tmp_path, tmp_path)
+    assert launcher.build_environ().get("TORCH_FR_BUFFER_SIZE") == size
+
+
 def test_gloo_uses_the_interface_with_the_pod_address(tmp_path: Path) -> None:
     """With host networking, the host name often resolves to 127.0.1.1."""
     config = agent_config()

@@ -98,7 +98,7 @@ def test_rank_missing_from_the_rendezvous_is_the_suspect() -> None:
 
 
 def test_every_recorded_hang_is_covered() -> None:
-    assert len(list(DIRECTORY.iterdir())) == 18
+    assert len(list(DIRECTORY.iterdir())) == 19
 
 
 def call(number: int, operation: str = "all_gather", group: str = "gloo:0", *, completed: bool = False) -> Collective:
