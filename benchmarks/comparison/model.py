@@ -41,8 +41,9 @@ def compute_goodput(
 def estimate_deepseekjob(job: Job, rates: Rates, fault_seconds: float) -> float:
     """A save is safe once a peer has it. The new pod then fetches it from there."""
     pause_seconds = job.rank_gb / rates.copy_to_memory
-    interval_seconds = choose_interval_seconds(pause_seconds, fault_seconds, AutomaticSaves().overhead_percent / 100)
     transfer_seconds = RANKS_PER_POD * job.rank_gb / rates.copy_to_peer
+    budget = AutomaticSaves().overhead_percent / 100
+    interval_seconds = choose_interval_seconds(pause_seconds, fault_seconds, budget, copy_seconds=transfer_seconds)
     return compute_goodput(pause_seconds, interval_seconds, job.restart_seconds + 2 * transfer_seconds, fault_seconds)
 
 

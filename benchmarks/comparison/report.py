@@ -1,4 +1,4 @@
-"""Turns the recorded runs into the tables of docs/measurements/comparison.md, and into the chart."""
+"""Turns the recorded runs into the tables of docs/measurements/comparison.md and the READMEs, and into the chart."""
 
 import re
 from collections.abc import Callable
@@ -14,6 +14,13 @@ from tests.support import ROOT, benchmark_report
 
 RECORD = ROOT / "docs/measurements/comparison.json"
 RATES = {"A fault per hour": HOUR_SECONDS, "A fault in 6 hours": 6 * HOUR_SECONDS, "A fault per day": DAY_SECONDS}
+CHINESE_HEADER = ("**计算值：** 长时间训练损失的时间", "每小时一次故障", "每 6 小时一次", "每天一次")
+CHINESE_TITLES = {
+    DEFAULT.ours: "DeepSeekJob，两个标签",
+    DEFAULT.peer: "JobSet 中的 torchrun",
+    TUNED.ours: "DeepSeekJob，调优后",
+    TUNED.peer: "JobSet 中的 torchrun，调优后",
+}
 CHART_DESCRIPTION = "Steps over time. Each fault is a level line, and repeated steps are a drop."
 
 
@@ -41,12 +48,15 @@ def render_costs(rows: dict[Row, Costs]) -> str:
     return render_table((*header, *(f"Idle: {fault}" for fault in Fault)), lines)
 
 
-def render_losses(rows: dict[Row, Costs]) -> str:
+def render_losses(rows: dict[Row, Costs], *, in_chinese: bool = False) -> str:
     lines = [
-        [row.title, *(format_percent(costs.compute_loss(seconds)) for seconds in RATES.values())]
+        [
+            CHINESE_TITLES[row] if in_chinese else row.title,
+            *(format_percent(costs.compute_loss(seconds)) for seconds in RATES.values()),
+        ]
         for row, costs in rows.items()
     ]
-    return render_table(("**Calculated:** time lost in a long run", *RATES), lines)
+    return render_table(CHINESE_HEADER if in_chinese else ("**Calculated:** time lost in a long run", *RATES), lines)
 
 
 def render_targets(rows: dict[Row, Costs]) -> str:
@@ -127,7 +137,10 @@ def fill_blocks(name: str, **blocks: str) -> str:
 def render_pages(results: Results) -> dict[str, str]:
     """Return the new text of each page and of the chart, by its path in the repository."""
     page = "docs/measurements/comparison.md"
+    rows = measure_rows(results, FULL)
     return {
+        "README.md": fill_blocks("README.md", comparison=render_losses(rows)),
+        "README.zh-CN.md": fill_blocks("README.zh-CN.md", comparison=render_losses(rows, in_chinese=True)),
         page: fill_blocks(page, comparison=render_measurements(results, FULL), estimate=render_estimate(read_rates())),
         "docs/images/comparison.svg": render_chart(results, FULL),
     }

@@ -369,7 +369,10 @@ MAX_LOGGED_LOSSES = 32
 
 
 class LoggedLoss(Message, frozen=True, kw_only=True):
-    """A number in the log that looks like the training loss. It is only shown, and no decision may depend on it."""
+    """A number in the log that looks like the training loss. It is only shown, and no decision may depend on it.
+
+    If `metrics.loss` is set, this gives the earlier step that measured it.
+    """
 
     number: Int64
     """The position among the attempt's losses, from 1."""
