@@ -65,6 +65,7 @@ A plain copy is `Tensor.copy_` of the same tensors.
 | --- | --- | --- | --- | --- |
 {parts}
 An ordinary save is the same call to the same volume, without the digest and into new files.
+The first pause also allocates the files' memory, and this virtual machine is slow at the first use of memory.
 
 | save | ordinary save | first pause | later pause | its CPU time |
 | --- | --- | --- | --- | --- |
