@@ -17,6 +17,7 @@ from tests.e2e.conftest import RELEASE, RELEASE_NAMESPACE, VALUES, Apply, Operat
 from tests.support import CHART, ROOT
 from tests.support.cluster.commands import Command
 from tests.support.cluster.jobs import REPORT_STEPS, S3_BUCKET, S3_ENDPOINT, S3_KEY, S3_SECRET, TrainingJob, script
+from tests.support.justified_warnings import list_own_warnings
 from tests.support.processes.docker_engine import DockerHost, run_docker
 from tools import release
 from tools.localcluster import builds, images
@@ -151,7 +152,7 @@ def test_readme_installs_the_operator_and_its_job_recovers(
     try:
         job = TrainingJob(kubectl, namespace, body["metadata"]["name"], {})
         job.wait_committed(10)
-        assert not job.status().get("warnings") and f"/deepseek-train:{VERSION}@" in job.status()["image"]
+        assert not list_own_warnings(job.status()) and f"/deepseek-train:{VERSION}@" in job.status()["image"]
         job.delete_pod(1, grace_seconds=0)
         job.wait("it trains again", lambda status: status["state"] == "Running" and status["attempt"] == 2)
 

@@ -11,6 +11,7 @@ from tests.support.cluster import jobs
 from tests.support.cluster.commands import Command
 from tests.support.cluster.governance import GovernedNamespace
 from tests.support.cluster.stock_scripts import CONTAINER, IMAGE, SCRIPT, VOLUME, wait_for_line, wait_until_blocked
+from tests.support.justified_warnings import list_own_warnings
 from tests.support.kube_objects import job_class
 
 PODS = pytest.mark.suite("pods")
@@ -73,7 +74,7 @@ def test_loop_matches_an_uninterrupted_run_after_a_kill_and_a_lost_pod(
     job.delete_pod(0, grace_seconds=0)
     status = job.wait_state("Complete")
     assert read_values("loop", r"attempt 3 continues after step (\d+);") == ["20", "20"]
-    assert status["restarts"]["total"] == 2 and not status.get("warnings")
+    assert status["restarts"]["total"] == 2 and not list_own_warnings(status)
 
     reference.wait_state("Complete")
     weights = read_values("reference", r"weights (\w+);")

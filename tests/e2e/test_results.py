@@ -9,6 +9,7 @@ from tests.e2e.conftest import Apply
 from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
+from tests.support.justified_warnings import list_own_warnings
 
 TOKEN = f"hf_{string.ascii_letters[:34]}"
 PROGRAM = """
@@ -36,7 +37,7 @@ def test_results_are_stored_without_the_download_and_the_token(
     env = [{"name": "HF_TOKEN", "value": TOKEN}]
     job = apply(jobs.script("results", PROGRAM, nodes=1, checkpoint=jobs.checkpoint(run_name), env=env))
     status = job.wait_state("Complete")
-    assert [warning["reason"] for warning in status["warnings"]] == ["OutputsNotSaved"]
+    assert [warning["reason"] for warning in list_own_warnings(status)] == ["OutputsNotSaved"]
     assert "/tmp/run/environment.json" in str(status["warnings"]) and "/tmp/run/settings.pt" in str(status["warnings"])
 
     deepseek("download", "-n", namespace, "results", str(tmp_path / "got"))

@@ -11,6 +11,9 @@ from typing import Any, NamedTuple
 
 from ciuic_api.reasons import WARNINGS, Reason
 
+HOST_DISK = "on its node's disk"
+"""Every job has a warning with this text if the host of the tests is short of disk space."""
+
 
 class When(Enum):
     ALWAYS = auto()
@@ -42,8 +45,7 @@ def _justify_start_over(programs: str, text: str) -> list[Justified]:
 
 
 JUSTIFIED = (
-    # The host of the tests may really be short of disk space.
-    Justified("*", Reason.RESOURCE_PRESSURE, "on its node's disk"),
+    Justified("*", Reason.RESOURCE_PRESSURE, HOST_DISK),
     # The benchmark stops a rank on purpose.
     Justified("compatibility/*", Reason.NO_PROGRESS, "", When.UNTIL_RECOVERY),
     # The smoke test really trains with one worker, and from new weights after a restart.
@@ -80,6 +82,11 @@ class SeenWarning(NamedTuple):
     reason: str
     message: str
     is_final: bool = False
+
+
+def list_own_warnings(status: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the warnings that a job has on any host. Use it in every test that expects no other warnings."""
+    return [item for item in status.get("warnings", ()) if HOST_DISK not in item["cause"]]
 
 
 def collect_warnings(events: Iterable[tuple[str, str]], status: Mapping[str, Any]) -> tuple[SeenWarning, ...]:

@@ -12,6 +12,7 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import has_exited, request_start
 from tests.component.agent.directory_job import FRAMEWORK, Job, send_command
 from tests.support.fakes.agent_server import FakeAgentServer
+from tests.support.justified_warnings import HOST_DISK
 from tests.support.stored_versions import read_newest_files
 from tools.processes.s3_server import S3Server
 
@@ -62,7 +63,8 @@ with checkpoints.exports.writing(final):
     chunks = b"".join(run.chunks.read_chunk(name, range(size)) for name, size in run.chunks.list_chunks().items())
     assert b"downloaded" not in chunks and TOKEN.encode() not in chunks
     assert "run/args.json: it holds a credential" in reports[0].checkpoint_use.omitted_results
-    assert not any(report.warnings for report in reports), "a warning of the agent would fail the job"
+    warnings = [warning for report in reports for warning in report.warnings if HOST_DISK not in warning.message]
+    assert not warnings, "a warning of the agent would fail the job"
 
 
 async def test_a_real_optimizer_step_separates_a_download_from_the_results(job: Job, run) -> None:

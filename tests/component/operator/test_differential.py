@@ -11,6 +11,7 @@ import pytest
 from tests.support.differential.corpus import PROGRAMS, Program
 from tests.support.differential.processes import run_deepseek_job, run_plain_job
 from tests.support.differential.runs import Comparison, compare
+from tests.support.justified_warnings import list_own_warnings
 from tests.support.needs import require
 from tools.host import Need, provides
 from tools.processes.api_server import ApiServer
@@ -136,7 +137,7 @@ def test_kill_in_the_second_epoch_is_resumed(get_comparison: Compare, program: P
     assert ours.work < plain.work, ours.log
     if not program.warning:
         status = json.loads(ours.log.splitlines()[-1])
-        assert '"outcome": "Verified"' in ours.log and not status.get("warnings"), status
+        assert '"outcome": "Verified"' in ours.log and not list_own_warnings(status), status
 
 
 @for_programs("clock_seed", "glob_on_newest_python")

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.justified_warnings import list_own_warnings
 from tests.support.processes.live_job import LiveJob
 from tools.processes.kubelet import Pods
 from tools.processes.operator_process import OperatorProcess
@@ -74,7 +75,7 @@ async def test_finished_pod_is_needed_only_after_another_failure(
     status = await job.wait_for_status("the job completes", state="Complete")
     starts = 2 if event == "failure" else 1
     assert sorted((tmp_path / "starts").read_text().split()) == ["0"] * starts + ["1"] * starts
-    assert event == "failure" or not status.get("warnings")
+    assert event == "failure" or not list_own_warnings(status)
     if storage != "none":
         results = read_results(tmp_path / "store")
         assert results == {"shard-0": "shard\n", "shard-1": "shard\n", "model": "merged\n"}

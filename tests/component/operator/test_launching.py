@@ -6,6 +6,7 @@ import pytest
 
 from tests.component.operator.launches import Launch
 from tests.component.operator.launches import launch as launch
+from tests.support.justified_warnings import list_own_warnings
 
 pytestmark = pytest.mark.suite("components")
 
@@ -38,7 +39,7 @@ async def test_smoke_test_and_tolerated_failure_precede_the_training(launch: Lau
     torchrun = f"torchrun {launch.worker}"
     script = f"ulimit -c 0; {smoke_test} && {torchrun} abort || echo skipped; {torchrun}"
     status = await launch.run("bash", "-c", script, nodes=1)
-    assert (status["state"], status["attempt"], status.get("warnings", [])) == ("Complete", 1, [])
+    assert (status["state"], status["attempt"], list_own_warnings(status)) == ("Complete", 1, [])
 
 
 async def test_shell_cannot_hide_a_worker_that_is_not_python(launch: Launch) -> None:
