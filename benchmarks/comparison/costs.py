@@ -9,15 +9,23 @@ import statistics
 from itertools import pairwise
 from typing import NamedTuple
 
-from benchmarks.comparison.results import MIXED_FAULTS, Fault, Results, Run, Schedule, Step
+from benchmarks.comparison.results import MIXED_FAULTS, Fault, Results, Run, Schedule
 from benchmarks.comparison.rows import Pair, Row
-from ciuic.hook.saves.schedule import choose_interval_seconds
+from ciuic.hook.saves.schedule import WARMUP_SAVES, choose_interval_seconds
 from ciuic_api.spec.checkpoint import AutomaticSaves
 
 HOUR_SECONDS = 3600
 DAY_SECONDS = 24 * HOUR_SECONDS
 PAUSED_STEP_FACTOR = 1.1
 """A step that takes longer than the median by this factor has waited for a save."""
+
+
+class Gap(NamedTuple):
+    """The time from one completed step to the next."""
+
+    seconds: float
+    from_step: int
+    to_step: int
 
 
 class Costs(NamedTuple):
@@ -32,6 +40,8 @@ class Costs(NamedTuple):
     idle_seconds: dict[Fault, float]
     """The time for which each fault has stopped the training."""
     saves_before_drain: bool
+    warmup_seconds: float = 0.0
+    """What the first automatic saves after a restart take beyond later ones."""
 
     def compute_loss(self, fault_interval_seconds: float) -> float:
         """Return the time that a long run loses, as a fraction of its bare steps, with an even mix of faults."""
@@ -46,7 +56,7 @@ class Costs(NamedTuple):
         if self.saves_before_drain:
             repeated_seconds[Fault.DRAIN] = 0
         fault_seconds = statistics.fmean(self.idle_seconds[fault] + repeated_seconds[fault] for fault in MIXED_FAULTS)
-        return loss + fault_seconds / fault_interval_seconds
+        return loss + (fault_seconds + self.warmup_seconds) / fault_interval_seconds
 
 
 def measure_step_seconds(run: Run) -> float:
@@ -65,15 +75,21 @@ def measure_own_save_seconds(runs: list[Run], save_steps: int, step_seconds: flo
     )
 
 
-def find_stops(run: Run) -> dict[Fault, tuple[Step, Step]]:
-    """Return the steps before and after the longest stop between each fault and the next one."""
-    gaps: dict[Fault, list[tuple[Step, Step]]] = {fault: [] for fault in run.fault_steps}
+def sort_gaps(run: Run) -> dict[Fault, list[Gap]]:
+    """Return the gaps from each fault to the next one, longest first. The first one is the fault's own stop."""
+    gaps: dict[Fault, list[Gap]] = {fault: [] for fault in run.fault_steps}
     furthest = 0
     for before, step in pairwise(run.steps):
         furthest = max(furthest, before.number)
         if injected := [fault for fault, number in run.fault_steps.items() if number <= furthest]:
-            gaps[injected[-1]].append((before, step))
-    return {fault: max(pairs, key=lambda pair: pair[1].seconds - pair[0].seconds) for fault, pairs in gaps.items()}
+            gaps[injected[-1]].append(Gap(step.seconds - before.seconds, before.number, step.number))
+    return {fault: sorted(found, reverse=True) for fault, found in gaps.items()}
+
+
+def measure_warmup_seconds(gaps: list[Gap], save_steps: int, saving_step_seconds: float) -> float:
+    """Return what the longest pauses after a fault's stop add to steps with a usual automatic save."""
+    automatic = [gap for gap in gaps[1:] if gap.from_step % save_steps]
+    return sum(max(0.0, gap.seconds - saving_step_seconds) for gap in automatic[:WARMUP_SAVES])
 
 
 def measure_costs(results: Results, pair: Pair, row: Row, schedule: Schedule) -> Costs | None:
@@ -86,13 +102,21 @@ def measure_costs(results: Results, pair: Pair, row: Row, schedule: Schedule) ->
     bare_seconds = measure_step_seconds(control)
     step_seconds = measure_step_seconds(healthy)
     save_steps = schedule.frequent_save_steps if row.tunes_its_interval else schedule.rare_save_steps
-    stops = find_stops(faulty)
-    before_drain, after_drain = stops[Fault.DRAIN]
+    gaps = sort_gaps(faulty)
+    drain = gaps[Fault.DRAIN][0]
+    automatic_seconds = None
+    warmup_seconds = 0.0
+    if healthy.status:
+        automatic_seconds = healthy.status["automaticSaves"]["costMilliseconds"] / 1000
+        warmup_seconds = statistics.fmean(
+            measure_warmup_seconds(gaps[fault], save_steps, step_seconds + automatic_seconds) for fault in MIXED_FAULTS
+        )
     return Costs(
         slowdown=step_seconds / bare_seconds - 1,
         own_save_seconds=measure_own_save_seconds([healthy, faulty], save_steps, step_seconds),
         own_interval_seconds=None if row.tunes_its_interval else save_steps * bare_seconds,
-        automatic_save_seconds=healthy.status["automaticSaves"]["costMilliseconds"] / 1000 if healthy.status else None,
-        idle_seconds={fault: after.seconds - before.seconds - step_seconds for fault, (before, after) in stops.items()},
-        saves_before_drain=after_drain.number > before_drain.number,
+        automatic_save_seconds=automatic_seconds,
+        idle_seconds={fault: found[0].seconds - step_seconds for fault, found in gaps.items()},
+        saves_before_drain=drain.to_step > drain.from_step,
+        warmup_seconds=warmup_seconds,
     )

@@ -41,7 +41,9 @@ def measure_rows(results: Results, schedule: Schedule) -> dict[Row, Costs]:
 def render_costs(rows: dict[Row, Costs]) -> str:
     lines = []
     for row, costs in rows.items():
-        automatic = "none" if costs.automatic_save_seconds is None else f"{costs.automatic_save_seconds:.2f} s"
+        automatic = "none"
+        if costs.automatic_save_seconds is not None:
+            automatic = f"{costs.automatic_save_seconds:.2f} s (warmup: {costs.warmup_seconds:.1f} s)"
         idle = [f"{costs.idle_seconds[fault]:.0f} s" if fault in costs.idle_seconds else "not run" for fault in Fault]
         lines.append([row.title, format_percent(costs.slowdown), f"{costs.own_save_seconds:.1f} s", automatic, *idle])
     header = ("**Measured**", "Slower steps", "The script's save", "An automatic save")

@@ -44,8 +44,27 @@ def test_costs_are_measured_without_the_repeated_steps() -> None:
     assert ours.idle_seconds == pytest.approx(dict.fromkeys(Fault, 10))
 
 
+def add_pause(run: Run, after_step: int, *, delay_seconds: float) -> None:
+    """Pause a run after the first completion of a step."""
+    index = next(index for index, step in enumerate(run.steps) if step.number == after_step) + 1
+    run.steps[index:] = [Step(step.number, step.seconds + delay_seconds) for step in run.steps[index:]]
+
+
+def test_slow_first_saves_after_a_restart_are_a_cost_of_the_fault() -> None:
+    results = simulate_pair(10)
+    results.runs[2].status = {"automaticSaves": {"costMilliseconds": 200}}
+    # The script's own save at step 500 also follows the drain.
+    for step, seconds in ((450, 2.2), (460, 1.2), (470, 0.3)):
+        add_pause(results.runs[3], step, delay_seconds=seconds)
+    costs = measure_costs(results, DEFAULT, DEFAULT.ours, FULL)
+    assert costs.warmup_seconds == pytest.approx((2 + 1) / len(MIXED_FAULTS))
+
+
 def test_drain_that_repeats_no_step_is_recognized() -> None:
-    results = report.read_results()
+    results = simulate_pair(10)
+    steps = results.runs[3].steps
+    first, repeated, *_ = (index for index, step in enumerate(steps) if step.number == FULL.fault_steps[Fault.DRAIN])
+    del steps[first + 1 : repeated + 1]
     assert measure_costs(results, DEFAULT, DEFAULT.ours, FULL).saves_before_drain
     assert not measure_costs(results, DEFAULT, DEFAULT.peer, FULL).saves_before_drain
 
@@ -57,8 +76,9 @@ def test_drain_that_repeats_no_step_is_recognized() -> None:
         ({"own_interval_seconds": None}, 0.01 + 2 / 120 + (40 + 60) / 3600),
         ({"automatic_save_seconds": 0.5}, 0.01 + 2 / 500 + 0.5 / 60 + (40 + 30) / 3600),
         ({"saves_before_drain": True}, 0.01 + 2 / 500 + (40 + 250 * 3 / 4) / 3600),
+        ({"warmup_seconds": 6}, 0.01 + 2 / 500 + (40 + 6 + 250) / 3600),
     ],
-    ids=["fixed interval", "optimal interval", "automatic saves", "save before a drain"],
+    ids=["fixed interval", "optimal interval", "automatic saves", "save before a drain", "warmup"],
 )
 def test_long_run_pays_for_each_save_and_repeats_half_an_interval(changes, expected) -> None:
     idle_seconds = dict.fromkeys(MIXED_FAULTS, 40) | {Fault.FAILED_LINK: 9999}
