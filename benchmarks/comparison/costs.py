@@ -41,7 +41,7 @@ class Costs(NamedTuple):
     """The time for which each fault has stopped the training."""
     saves_before_drain: bool
     warmup_seconds: float = 0.0
-    """What the first automatic saves after a restart take beyond later ones."""
+    """The time that the first automatic saves after a restart take beyond later ones."""
 
     def compute_loss(self, fault_interval_seconds: float) -> float:
         """Return the time that a long run loses, as a fraction of its bare steps, with an even mix of faults."""

@@ -536,7 +536,7 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     has_other_facts: bool = False
     """Whether it differs only in its model or data, so that `Directive.accepts_changes` would resume it."""
     overridden_edit: Sentence = ""
-    """What an edit has changed, such as "other data", if the script was ended because a resume would override it."""
+    """The change of an edit, such as "other data", if the script was ended because a resume would override it."""
     unprotected_save: Sentence = ""
     """The path of a save that the script has left on the pod's own disk, outside all directories that are stored."""
     omitted_results: Sentence = ""

@@ -59,7 +59,7 @@ CONVENTIONS = (replace(_WITH_ALL_RECORDS, marks_removed_default=True), _WITH_ALL
 
 @dataclass(frozen=True, kw_only=True)
 class Command:
-    """What the user wrote."""
+    """The arguments of a fine-tune, as the user wrote them."""
 
     hardware: Json
     model: str

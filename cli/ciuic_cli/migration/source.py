@@ -1,4 +1,4 @@
-"""What the readers of all kinds share. Their models keep unknown fields, so that these can be reported."""
+"""The common parts of the readers of all kinds. Their models keep unknown fields, so that these can be reported."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field

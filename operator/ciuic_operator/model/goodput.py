@@ -56,7 +56,7 @@ def record_resumption(goodput: Goodput, now: datetime) -> Goodput:
     if goodput.suspended_since is None:
         return goodput
     duration = milliseconds_since(goodput.suspended_since, now)
-    if goodput.resumed_at_milliseconds is None and len(goodput.marks) > 1:  # Otherwise an earlier start goes on.
+    if goodput.resumed_at_milliseconds is None and len(goodput.marks) > 1:  # Otherwise an earlier start continues.
         goodput = goodput.model_copy(update={"resumed_at_milliseconds": elapsed_milliseconds(goodput, now)})
     return goodput.model_copy(
         update={"suspended_since": None, "suspended_milliseconds": goodput.suspended_milliseconds + duration}
