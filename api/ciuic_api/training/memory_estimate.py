@@ -166,8 +166,7 @@ class MemoryBudget:
 def estimate_memory(training: Training, world_size: int, *, cpu: bool, dense_mask: bool = False) -> Estimate:
     """Estimate the peak memory of one rank. The DeepSpeed overrides must already be applied to `training`.
 
-    Set `dense_mask` for an accelerator without the variable-length kernel. Only some models then need a mask, but the
-    estimate does not know which.
+    Set `dense_mask` for an accelerator without the variable-length kernel. Only some models then need a mask.
     """
     model = training.model.dimensions(training.expert_parallel)
     config = training.deepspeed_config()
@@ -210,7 +209,7 @@ def estimate_memory(training: Training, world_size: int, *, cpu: bool, dense_mas
     bucket = min(int(zero.reduce_bucket_size or BUCKET_ELEMENTS), trainable)
     largest_gradient = min(model.largest_weight, trainable)
     reduction_bytes = 4 if config.settings.communication_data_type == "fp32" else 2
-    has_mask = training.document_masking and (cpu or dense_mask or is_fp32 or training.deterministic)
+    has_mask = (cpu or dense_mask or is_fp32 or training.deterministic) and _needs_mask_without_kernel(training)
     peak_parameters, activations = _estimate_pass(training, element_bytes, has_mask=has_mask, cpu=cpu)
     gathered = min(peak_parameters, trainable) * element_bytes
     is_remote = world_size > 1 or zero.offload_param.device is not OffloadDevice.NONE
@@ -241,6 +240,13 @@ def estimate_file_bytes(training: Training, world_size: int) -> int:
     if training.model.pretrained is not None and not training.model.pretrained.startswith(("/", "s3://")):
         size_bytes += 2 * training.model.dimensions().parameters // world_size
     return size_bytes
+
+
+def _needs_mask_without_kernel(training: Training) -> bool:
+    """A known model attends to each document alone, which needs a mask only for a window within the document."""
+    window = getattr(training.model.config, "sliding_window", None)
+    has_window = isinstance(window, int) and window < training.get_sequence_length()
+    return training.document_masking and (has_window or not training.model.has_known_layers())
 
 
 def _estimate_pass(training: Training, element_bytes: int, *, has_mask: bool, cpu: bool) -> tuple[int, int]:

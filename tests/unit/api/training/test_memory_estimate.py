@@ -46,16 +46,22 @@ def test_state_is_divided_by_the_ranks_and_activations_are_not() -> None:
     assert few.activations == many.activations
 
 
+WITH_WINDOW = {"model": {"config": SMALL_CONFIG | {"model_type": "mistral", "sliding_window": 4096}}}
+
+
 @pytest.mark.parametrize(
     ("fields", "dense_mask", "has_mask"),
     [
-        ({}, True, True),
-        ({}, False, False),
-        ({"deterministic": True}, False, True),
-        ({"documentMasking": False}, True, False),
+        ({}, True, False),
+        ({"model": {"config": SMALL_CONFIG | {"model_type": "mistral", "sliding_window": 32768}}}, True, False),
+        ({"model": {"config": SMALL_CONFIG | {"model_type": "gemma2"}}}, True, True),
+        (WITH_WINDOW, True, True),
+        (WITH_WINDOW, False, False),
+        (WITH_WINDOW | {"deterministic": True}, False, True),
+        (WITH_WINDOW | {"documentMasking": False}, True, False),
     ],
 )
-def test_long_samples_need_a_mask_without_varlen_attention(
+def test_window_or_unknown_model_needs_a_mask_without_varlen_attention(
     fields: dict[str, Any], dense_mask: bool, has_mask: bool
 ) -> None:
     """Both cases have the same number of tokens, so only the mask differs."""
