@@ -39,7 +39,9 @@ def test_running_job_has_its_data_and_gives_its_files(
     volume.chmod(0o755)
     s3.write(f"e2e/{namespace}-remote/b.txt", b"bucket")
     run = ("run", "--gpus=0", "--no-requirements", "--data=corpus:/data")
-    ended = call(*run, "--name=empty", "--", "sh", "-c", "echo step 1 loss 0.5; echo step 2 loss 0.25; date > /tmp/out")
+    # A file that the command line names would be a result.
+    write_files(project, {"empty.sh": "echo step 1 loss 0.5; echo step 2 loss 0.25; date > /tmp/out"})
+    ended = call(*run, "--name=empty", "--", "sh", "empty.sh")
     assert "uploaded 8.583 MiB" in ended and "no file below /workspace" in ended and "deepseek download" not in ended
     empty = Client(namespace, kubeconfig=keyless_kubeconfig).get_job("empty")
     call("delete", "empty")

@@ -63,7 +63,8 @@ def recorded(
 ) -> Iterator[tuple[Job, Attempt]]:
     short_run = {"accumulation": {"steps": 1}, "eval": {"everySteps": 0}}
     defaults = short_run | {"model": MODEL, "sequenceLength": 128}
-    fields = training(data, steps=2, profile={"fromStep": 2, "steps": 9}, **defaults | CASES[request.param])
+    # ZeRO releases all weights until it has recorded the order of the modules, which takes two steps after our checks.
+    fields = training(data, steps=3, profile={"fromStep": 3, "steps": 9}, **defaults | CASES[request.param])
     row = serialize_vendor(CustomAccelerator(device="cpu", backend="gloo").vendor())
     with job(context, tmp_path_factory.mktemp("profile"), fields) as running:
         attempt = running.start(
@@ -74,7 +75,7 @@ def recorded(
 
 
 def read_trace_events(attempt: Attempt) -> list[dict[str, Any]]:
-    (file,) = attempt.directory.glob("profile-steps-2-2.a1.json.gz")
+    (file,) = attempt.directory.glob("profile-steps-3-3.a1.json.gz")
     trace: list[dict[str, Any]] = json.loads(gzip.decompress(file.read_bytes()))["traceEvents"]
     return sorted(trace, key=lambda event: float(event.get("ts", 0)))
 
