@@ -16,12 +16,13 @@ from tools.processes.operator_process import OperatorProcess
 pytestmark = pytest.mark.suite("components")
 
 MERGE = """
+here=$(dirname $0)
 out=${CIUIC_CHECKPOINT_DIR:-.}
-echo $RANK >> $0/starts
+echo $RANK >> $here/starts
 mkdir -p $out; echo shard > $out/shard-$RANK
 [ $RANK = 0 ] || exit 0
-until [ -e $0/go ]; do sleep 0.2; done
-if [ -e $0/fail ]; then rm $0/fail; exit 1; fi
+until [ -e $here/go ]; do sleep 0.2; done
+if [ -e $here/fail ]; then rm $here/fail; exit 1; fi
 echo merged > $out/model
 """
 
@@ -55,7 +56,9 @@ async def test_finished_pod_is_needed_only_after_another_failure(
     spec: dict[str, Any] = {}
     if storage != "none":
         spec["checkpoint"] = {"path": "pvc://store/runs", "directory": str(tmp_path / "out")}
-    job.apply(command=["sh", "-c", MERGE, str(tmp_path)], **spec)
+    # New files below a directory in the arguments would be results too.
+    (tmp_path / "merge.sh").write_text(MERGE)
+    job.apply(command=["sh", str(tmp_path / "merge.sh")], **spec)
     await job.wait_for_status("pod 1 has finished", finishedSlots=[1])
 
     if event == "drain":
