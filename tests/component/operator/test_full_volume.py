@@ -15,7 +15,8 @@ from tools.processes.waiting import eventually
 
 SCRIPT = """
 import os, pathlib, shutil, sys, time
-output, gate = map(pathlib.Path, sys.argv[1:])
+output = pathlib.Path(sys.argv[1])
+gate = output.parent  # As an argument, its new files would be stored as results.
 step = int(os.environ["CIUIC_RESUME_FROM"].rpartition("-")[2] or 0)
 while True:
     if (gate / f"crash-{step}").exists():
@@ -48,7 +49,7 @@ async def test_restarts_do_not_fill_the_volume_and_a_full_one_is_no_crash_loop(
     output = str(tmp_path / "output")
     job.apply(
         nodes=1,
-        command=[sys.executable, "-c", SCRIPT, output, str(tmp_path)],
+        command=[sys.executable, "-c", SCRIPT, output],
         checkpoint={"directory": output, "path": "pvc://small/runs", "keep": {"last": 2}},
     )
     pods = Pods(job, tmp_path, {}, None)
