@@ -122,11 +122,9 @@ def describe_failure(world: World, status: JobStatus) -> str:
 
 def _describe_fault(world: World, failure: Failure, fault: Fault) -> str:
     code = fault.exit_code
-    if failure.reason == Reason.HANG:
-        what = "stopped making progress"
-    elif code is None or fault.error_type == MISSING_COMMAND:
+    if code is None or fault.error_type == MISSING_COMMAND:
         return failure.cause  # The program has not shown this itself.
-    elif fault.signature in (signatures.OUT_OF_MEMORY, signatures.NODE_OUT_OF_MEMORY) and code < 0:
+    if fault.signature in (signatures.OUT_OF_MEMORY, signatures.NODE_OUT_OF_MEMORY) and code < 0:
         what = "killed for lack of memory"
     elif code == UNKNOWN_SIGNAL_EXIT_CODE:
         what = "killed by a signal"

@@ -101,7 +101,7 @@ def _keep_waiting(world: World, stall: Stall, summary: str, stacks: list[Stack],
     """Warn of a stall that is not a hang yet, and request the stacks again if that is due."""
     status = world.job.status
     is_complete = stack_reads.is_complete(world, stacks)
-    notice = Notice(join_sentences(summary, _describe_verdict(world, verdict)))
+    notice = Notice(join_sentences(summary, _describe_verdict(world, verdict, is_complete=is_complete)))
     if verdict.is_extended:
         remedy = "If the job hangs, run `kubectl deepseek restart`. To restart sooner, set watchdog.timeouts."
         notice = notice._replace(remedy=remedy, findings=(EXTENDED_FINDING,))
@@ -283,10 +283,12 @@ def _describe_stall(world: World, stall: Stall) -> str:
     return " ".join(filter(None, sentences))
 
 
-def _describe_verdict(world: World, verdict: StallAssessment) -> str:
+def _describe_verdict(world: World, verdict: StallAssessment, *, is_complete: bool) -> str:
     """Explain why a stall is not treated as a hang yet."""
     suspect = verdict.suspect
     evidence = "Stack traces show no suspect rank." if len(world.ranks) != 1 else ""
+    if not is_complete:
+        evidence = "The stack traces are incomplete, so another read may shorten the wait."
     if suspect is not None and suspect.rank is not None:
         evidence = f"{suspect.label} may be {_describe_blocking(world)}: {suspect.explanation}"
     blocked = verdict.collective

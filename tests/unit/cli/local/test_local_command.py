@@ -20,7 +20,7 @@ from ciuic_operator.model.plan import find_general_remedy
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Job
 from ciuic_operator.planner.recovery.failure_policy import restart_or_fail
-from ciuic_operator.watchdog.faults import find_faults
+from ciuic_operator.watchdog.faults import Fault, find_faults
 from deepseekjob import ClientError, Task
 from tests.support import builders
 from tests.unit.operator.planner.local_worlds import DECLARED, SAVED, build_world
@@ -67,6 +67,15 @@ def test_failure_is_one_line(spec: dict[str, Any], code: int, expected: str) -> 
     status = update_status(world.job.status, last_checkpoint=builders.committed(10), highest_step=12)
     world = world.with_status(status)
     assert describe_failure(world, restart_or_fail(world, status, find_faults(world)[0]).status) == expected
+
+
+def test_hang_is_shown_with_its_cause() -> None:
+    world = build_world(DECLARED, SAVED)
+    status = update_status(world.job.status, last_checkpoint=builders.committed(10), highest_step=12)
+    world = world.with_status(status)
+    fault = Fault(reason=Reason.HANG, slot=None, cause="All ranks wait in collective 47 (all_reduce).")
+    text = describe_failure(world, restart_or_fail(world, status, fault).status)
+    assert text.startswith(f"{fault.cause} Restarting from step 10 (1 of 6).\nTo see where it was waiting:")
 
 
 CLUSTER_WORDS = re.compile(r"(?i)\b(pods?|volumes?|nodes?|namespace|NetworkPolicy|the ranks)\b|\b[a-z]\w+\.[a-z]\w+")

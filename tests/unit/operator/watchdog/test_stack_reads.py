@@ -21,10 +21,15 @@ def test_complete_read_is_not_repeated():
 def test_one_slow_read_does_not_delay_the_restart():
     outcome = run_stall(readable_after(100))
     assert (outcome.read_seconds, outcome.restart_seconds) == ([90, 150], 600)
-    assert "no suspect rank" in outcome.warnings[90]
+    assert "are incomplete" in outcome.warnings[90]
     assert "Rank 1 may be blocking" in outcome.warnings[150] and "after 600 s" in outcome.warnings[150]
     assert outcome.status.last_failure.rank == 1
     assert outcome.status.earlier_stacks_hash is None, "the next stall begins without earlier reads"
+
+
+def test_only_a_complete_read_shows_that_there_is_no_suspect():
+    outcome = run_stall(lambda _seconds: (ASLEEP, Stack(rank=0, frames=ASLEEP.frames)))
+    assert "no suspect rank" in outcome.warnings[90]
 
 
 def test_last_read_is_at_the_timeout():

@@ -108,8 +108,8 @@ def test_wait_for_stack_traces_is_bounded() -> None:
     assert plan(make_hang_world(diagnostics_requested(5.0), *reports)).reason is Reason.NO_PROGRESS
     late = (stalled_report(0, 41.0, diagnostics=make_diagnostics(0, IN_COLLECTIVE)), stalled_report(1, 41.0))
     reported = plan(make_hang_world(diagnostics_requested(11.0), *late))
-    assert "no suspect rank" in reported.message and not reported.urgent, "a storage outage stalls all jobs together"
-    assert "no suspect rank" in plan(make_hang_world(diagnostics_requested(-3600.0), *late)).message, (
+    assert "are incomplete" in reported.message and not reported.urgent, "a storage outage stalls all jobs together"
+    assert "are incomplete" in plan(make_hang_world(diagnostics_requested(-3600.0), *late)).message, (
         "setting the clock back ends the wait"
     )
 
