@@ -209,8 +209,8 @@ def estimate_memory(training: Training, world_size: int, *, cpu: bool, dense_mas
     bucket = min(int(zero.reduce_bucket_size or BUCKET_ELEMENTS), trainable)
     largest_gradient = min(model.largest_weight, trainable)
     reduction_bytes = 4 if config.settings.communication_data_type == "fp32" else 2
-    has_mask = (cpu or dense_mask or is_fp32 or training.deterministic) and _needs_mask_without_kernel(training)
-    peak_parameters, activations = _estimate_pass(training, element_bytes, has_mask=has_mask, cpu=cpu)
+    lacks_kernel = training.document_masking and (cpu or dense_mask or is_fp32 or training.deterministic)
+    peak_parameters, activations = _estimate_pass(training, element_bytes, lacks_kernel=lacks_kernel, cpu=cpu)
     gathered = min(peak_parameters, trainable) * element_bytes
     is_remote = world_size > 1 or zero.offload_param.device is not OffloadDevice.NONE
     if is_remote and not keeps_weights_gathered(training, world_size):
@@ -246,10 +246,10 @@ def _needs_mask_without_kernel(training: Training) -> bool:
     """A known model attends to each document alone, which needs a mask only for a window within the document."""
     window = getattr(training.model.config, "sliding_window", None)
     has_window = isinstance(window, int) and window < training.get_sequence_length()
-    return training.document_masking and (has_window or not training.model.has_known_layers())
+    return has_window or not training.model.has_known_layers()
 
 
-def _estimate_pass(training: Training, element_bytes: int, *, has_mask: bool, cpu: bool) -> tuple[int, int]:
+def _estimate_pass(training: Training, element_bytes: int, *, lacks_kernel: bool, cpu: bool) -> tuple[int, int]:
     """Return the number of parameters that are in use at the peak of a pass, and `Estimate.activations`.
 
     The backward pass peaks in the largest layer or in the loss.
@@ -258,6 +258,9 @@ def _estimate_pass(training: Training, element_bytes: int, *, has_mask: bool, cp
     tokens = count_micro_batch_tokens(training)
     embedding = model.vocabulary_size * model.hidden_size
     layer = 2 * element_bytes * tokens * model.layer_activations
+    if lacks_kernel and not training.model.get_preset():  # Latent attention has keys and values for all heads anyway.
+        # Attention for each document repeats the keys and the values for all heads, and copies its output.
+        layer += 3 * element_bytes * tokens * model.hidden_size
     loss = estimate_logits_bytes(min(tokens * model.vocabulary_size, MAX_LOGITS_PER_CHUNK), element_bytes)
     if training.lora is None and tokens * model.vocabulary_size > MAX_LOGITS_PER_CHUNK:
         loss += embedding * GRADIENT_BYTES  # The head's gradient is summed over the chunks in fp32.
@@ -269,6 +272,7 @@ def _estimate_pass(training: Training, element_bytes: int, *, has_mask: bool, cp
         peak_parameters = embedding
 
     layer_inputs = tokens * model.layers * model.hidden_size * element_bytes
+    has_mask = lacks_kernel and _needs_mask_without_kernel(training)
     mask = estimate_mask_bytes(training, element_bytes) if has_mask else 0
     kept = _estimate_kept_bytes(training, element_bytes, layer + mask, cpu=cpu)
     return peak_parameters, layer_inputs + peak + mask + kept
