@@ -18,6 +18,7 @@ HOUR_SECONDS = 3600
 DAY_SECONDS = 24 * HOUR_SECONDS
 PAUSED_STEP_FACTOR = 1.1
 """A step that takes longer than the median by this factor has waited for a save."""
+DRIFT_WINDOW_STEPS = 100
 
 
 class Gap(NamedTuple):
@@ -59,11 +60,20 @@ class Costs(NamedTuple):
         return loss + (fault_seconds + self.warmup_seconds) / fault_interval_seconds
 
 
-def measure_step_seconds(run: Run) -> float:
-    """Return the mean time of the steps that have not waited for a save."""
-    durations = [step.seconds - before.seconds for before, step in pairwise(run.steps)]
+def list_step_seconds(results: Results, row: Row) -> list[float]:
+    """Return the times of the steps in a row's runs that have waited for neither a save nor a fault."""
+    runs = [run for run in results.runs if run.row == row.name]
+    durations = [step.seconds - before.seconds for run in runs for before, step in pairwise(run.steps)]
     limit_seconds = PAUSED_STEP_FACTOR * statistics.median(durations)
-    return statistics.fmean(seconds for seconds in durations if seconds <= limit_seconds)
+    return [seconds for seconds in durations if seconds <= limit_seconds]
+
+
+def measure_drift(results: Results, row: Row) -> float:
+    """Return how much a row's speed varies by itself, as a fraction. The host can explain a smaller slowdown."""
+    durations = list_step_seconds(results, row)
+    starts = range(0, len(durations) - DRIFT_WINDOW_STEPS + 1, DRIFT_WINDOW_STEPS)
+    means = [statistics.fmean(durations[start : start + DRIFT_WINDOW_STEPS]) for start in starts]
+    return max(means) / min(means) - 1
 
 
 def measure_own_save_seconds(runs: list[Run], save_steps: int, step_seconds: float) -> float:
@@ -99,8 +109,8 @@ def measure_costs(results: Results, pair: Pair, row: Row, schedule: Schedule) ->
     faulty = results.find_run(row.name, has_faults=True)
     if control is None or healthy is None or faulty is None:
         return None
-    bare_seconds = measure_step_seconds(control)
-    step_seconds = measure_step_seconds(healthy)
+    bare_seconds = statistics.fmean(list_step_seconds(results, pair.peer))
+    step_seconds = statistics.fmean(list_step_seconds(results, row))
     save_steps = schedule.frequent_save_steps if row.tunes_its_interval else schedule.rare_save_steps
     gaps = sort_gaps(faulty)
     drain = gaps[Fault.DRAIN][0]

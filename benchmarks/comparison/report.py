@@ -6,7 +6,14 @@ from collections.abc import Callable
 from benchmarks import save_pauses
 from benchmarks.comparison import model
 from benchmarks.comparison.chart import render_chart
-from benchmarks.comparison.costs import DAY_SECONDS, HOUR_SECONDS, Costs, measure_costs
+from benchmarks.comparison.costs import (
+    DAY_SECONDS,
+    DRIFT_WINDOW_STEPS,
+    HOUR_SECONDS,
+    Costs,
+    measure_costs,
+    measure_drift,
+)
 from benchmarks.comparison.results import FULL, Fault, Results, Schedule
 from benchmarks.comparison.rows import DEFAULT, PAIRS, TUNED, Pair, Row
 from benchmarks.fault_matrix.report import render_table
@@ -48,6 +55,19 @@ def render_costs(rows: dict[Row, Costs]) -> str:
         lines.append([row.title, format_percent(costs.slowdown), f"{costs.own_save_seconds:.1f} s", automatic, *idle])
     header = ("**Measured**", "Slower steps", "The script's save", "An automatic save")
     return render_table((*header, *(f"Idle: {fault}" for fault in Fault)), lines)
+
+
+def render_drift(results: Results, rows: dict[Row, Costs]) -> str:
+    drifts = [
+        f"{format_percent(measure_drift(results, pair.peer))} ({pair.name.lower()})"
+        for pair in PAIRS
+        if pair.peer in rows
+    ]
+    return (
+        f"The host's speed drifts: the mean of {DRIFT_WINDOW_STEPS} steps of torchrun varies by "
+        f"{' and '.join(drifts)}.\n"
+        "A smaller difference in the steps may be chance, and it enters every column below."
+    )
 
 
 def render_losses(rows: dict[Row, Costs], *, in_chinese: bool = False) -> str:
@@ -98,7 +118,8 @@ def render_measurements(results: Results, schedule: Schedule) -> str:
     rows = measure_rows(results, schedule)
     parts = []
     if rows:
-        parts += [render_costs(rows), render_losses(rows), render_targets(rows), render_defeats(rows)]
+        parts += [render_costs(rows), render_drift(results, rows)]
+        parts += [render_losses(rows), render_targets(rows), render_defeats(rows)]
         parts.append(f"![{CHART_DESCRIPTION}](../images/comparison.svg)")
         parts.append(f"Measured on {'; '.join(origins)}. [comparison.json](comparison.json) has every step.")
     if missing := [row.title for pair in PAIRS for row in (pair.ours, pair.peer) if row not in rows]:

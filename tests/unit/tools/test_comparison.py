@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.comparison import model, report
 from benchmarks.comparison.__main__ import list_missing_runs, select_comparable_runs
-from benchmarks.comparison.costs import Costs, measure_costs
+from benchmarks.comparison.costs import Costs, measure_costs, measure_drift
 from benchmarks.comparison.results import FULL, MIXED_FAULTS, SHORT, Fault, Results, Run, Schedule, Step
 from benchmarks.comparison.rows import DEFAULT, PAIRS, TUNED, Row
 from tests.support import ROOT
@@ -42,6 +42,17 @@ def test_costs_are_measured_without_the_repeated_steps() -> None:
     assert peer == Costs(0, 3, 500, None, dict.fromkeys(Fault, 100), saves_before_drain=False)
     assert ours[:4] == pytest.approx((0.02, 3, 500, 0.2))
     assert ours.idle_seconds == pytest.approx(dict.fromkeys(Fault, 10))
+
+
+def test_steps_of_both_runs_count_and_show_the_drift_of_the_host() -> None:
+    results = simulate_pair(10)
+    assert measure_drift(results, DEFAULT.peer) == 0
+    results.runs[1] = simulate_run(DEFAULT.peer, step_seconds=1.04, stall_seconds=100)
+    assert measure_drift(results, DEFAULT.peer) == pytest.approx(0.04)
+    healthy, faulty = (len(run.steps) for run in results.runs[:2])
+    bare_seconds = (healthy + 1.04 * faulty) / (healthy + faulty)
+    slowdown = measure_costs(results, DEFAULT, DEFAULT.ours, FULL).slowdown
+    assert slowdown == pytest.approx(1.02 / bare_seconds - 1, abs=1e-4)
 
 
 def add_pause(run: Run, after_step: int, *, delay_seconds: float) -> None:
