@@ -111,7 +111,7 @@ SAVES_AT_CTRL_C = """
 import os, signal, time
 try:
     step(1)
-    print("ready", flush=True)
+    os.write(1, b"ready\\n")  # Ctrl+C can come between the two writes of an unbuffered print.
     time.sleep(600)
 except KeyboardInterrupt:
     open("model", "w").close()

@@ -1,6 +1,7 @@
 """Automatic saves with a real operator, agents and S3 server. The pods share no volume unless a test says so."""
 
 import asyncio
+import glob
 import os
 import signal
 import sys
@@ -23,6 +24,11 @@ from tools.processes.s3_server import S3Server
 from tools.processes.waiting import eventually
 
 
+def find_saves(pod: Path, pattern: str) -> list[Path]:
+    """Search a running pod. Before Python 3.12, `Path.glob` raises if a directory vanishes meanwhile."""
+    return [pod / name for name in glob.glob(f"*/automatic-saves/{pattern}", root_dir=pod)]  # noqa: PTH207
+
+
 @dataclass
 class Training:
     job: LiveJob
@@ -43,12 +49,12 @@ class Training:
 
     async def wait_for_replicas(self, step: int) -> None:
         def has_replica(pod: Path) -> bool:
-            return any(pod.glob(f"*/automatic-saves/replica-*/{step}.a*"))
+            return bool(find_saves(pod, f"replica-*/{step}.a*"))
 
         await eventually("the replicas", lambda: all(has_replica(pod.directory) for pod in self.pods.agents.values()))
 
     def find(self, pattern: str) -> list[Path]:
-        return list(self.control.glob(f"*/*/automatic-saves/{pattern}"))
+        return [path for pod in self.control.iterdir() for path in find_saves(pod, pattern)]
 
     def prefers_automatic_saves(self) -> bool:
         directories = (agent.scratch / "attempt-1" for name, agent in self.pods.agents.items() if "spare" not in name)
@@ -140,7 +146,7 @@ async def test_new_pod_fetches_what_it_does_not_load_only_once_it_trains_or_read
         own_save = tmp_path / "disk-1/output/checkpoint-4"
         await asyncio.sleep(2 * PING_INTERVAL_SECONDS)  # Each heartbeat offers the save for a replica.
         assert sorted(path.name for path in own_save.iterdir()) == ["rank_0.bin", "rank_1.bin"]
-        assert not any(new_pod.directory.glob("*/automatic-saves/replica-*/*"))
+        assert not find_saves(new_pod.directory, "replica-*/*")
 
         await training.train_until(9)
         await training.wait_for_replicas(9)
