@@ -4,6 +4,7 @@ The counts come from the kernel. Requests are encrypted and checksums are intern
 same name counts those.
 """
 
+import glob
 import re
 import time
 from collections.abc import Iterator
@@ -73,7 +74,9 @@ def expect_parts(job: TrainingJob, event: str, most_parts: tuple[int, ...]) -> I
 
 def wait_for_replicas(job: TrainingJob, step: int) -> None:
     def has_replica(slot: int) -> bool:
-        return any(Path(f"/proc/{job.ranks(slot).agent()}/root/ciuic").glob(f"*/automatic-saves/replica-*/{step}.a*"))
+        # `Path.glob` raises an error if the agent removes a directory during the search.
+        pattern = f"/proc/{job.ranks(slot).agent()}/root/ciuic/*/automatic-saves/replica-*/{step}.a*"
+        return bool(glob.glob(pattern))  # noqa: PTH207
 
     wait_until(f"each pod has a replica of step {step}", lambda: all(map(has_replica, SLOTS)), job.describe)
 

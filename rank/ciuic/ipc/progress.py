@@ -113,9 +113,12 @@ class Source(enum.IntEnum):
     """The startup hook counts optimizer steps, so the numbers are relative to the start of the process."""
 
 
-@dataclass(frozen=True)
-class Activity:
-    """Counters that change while a rank does work other than steps. Only a change is meaningful, not its size."""
+class Activity(NamedTuple):
+    """Counters that change while a rank does work other than steps. Only a change is meaningful, not its size.
+
+    A thread of the hook compares these at any time. A lazy dataclass would import modules then, which a forked worker
+    takes for a change by its program: see `hook.forks.imports`.
+    """
 
     collectives: int = 0
     forward_passes: int = 0

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from ciuic.hook.registration import SAMPLE_SECONDS
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import quiesce
 from tests.support import simulated_gpus
@@ -122,6 +123,12 @@ SCRIPTS = {
     "inert module, busy import": "import model, busy\nvalue, late = [busy.variables, model.Options().double], busy.pid",
     "package with an adapter": "import verl.trainer.ppo.ray_trainer, busy\nvalue, late = 0, busy.pid",
     "late import": "import time\ndraws = [time.time()]\nimport busy\nvalue, late = 0, busy.pid",
+    "late import after the hook's first sample": f"""
+import time
+time.sleep({SAMPLE_SECONDS * 2})
+import busy
+value, late = 0, busy.pid
+""",
     "variable before a late import": "os.environ['SETTING'] = os.getenv('CIUIC_ATTEMPT')\nfrom native import value",
     "patch before a late import": "setattr(os, 'getenv', str)\nfrom reader import value",
     "clock in another module": "import clock\nvalue, draws = 0, [clock.started]",
