@@ -116,8 +116,8 @@ def measure_costs(results: Results, pair: Pair, row: Row, schedule: Schedule) ->
     drain = gaps[Fault.DRAIN][0]
     automatic_seconds = None
     warmup_seconds = 0.0
-    if healthy.status:
-        automatic_seconds = healthy.status["automaticSaves"]["costMilliseconds"] / 1000
+    if faulty.status:  # The run without faults may end before the warmup does, and then has no cost.
+        automatic_seconds = faulty.status["automaticSaves"]["costMilliseconds"] / 1000
         warmup_seconds = statistics.fmean(
             measure_warmup_seconds(gaps[fault], save_steps, step_seconds + automatic_seconds) for fault in MIXED_FAULTS
         )

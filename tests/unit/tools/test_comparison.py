@@ -36,7 +36,8 @@ def simulate_pair(our_stall_seconds: float) -> Results:
 
 def test_costs_are_measured_without_the_repeated_steps() -> None:
     results = simulate_pair(10)
-    results.runs[2].status = {"automaticSaves": {"costMilliseconds": 200}}
+    results.runs[2].status = {"automaticSaves": {"intervalSeconds": 213}}  # This run has only made its warmup saves.
+    results.runs[3].status = {"automaticSaves": {"costMilliseconds": 200}}
     peer = measure_costs(results, DEFAULT, DEFAULT.peer, FULL)
     ours = measure_costs(results, DEFAULT, DEFAULT.ours, FULL)
     assert peer == Costs(0, 3, 500, None, dict.fromkeys(Fault, 100), saves_before_drain=False)
@@ -63,7 +64,7 @@ def add_pause(run: Run, after_step: int, *, delay_seconds: float) -> None:
 
 def test_slow_first_saves_after_a_restart_are_a_cost_of_the_fault() -> None:
     results = simulate_pair(10)
-    results.runs[2].status = {"automaticSaves": {"costMilliseconds": 200}}
+    results.runs[3].status = {"automaticSaves": {"costMilliseconds": 200}}
     # The script's own save at step 500 also follows the drain.
     for step, seconds in ((450, 2.2), (460, 1.2), (470, 0.3)):
         add_pause(results.runs[3], step, delay_seconds=seconds)
