@@ -19,9 +19,11 @@
 enum { MAX_GPUS = 16, TIMEOUT = 10, LOST = 15, XID = 8, RECOVERY_ACTION = 230 };
 typedef struct { unsigned field, scope; long long at, latency; unsigned type, code; union { double d; unsigned u; } value; } field_value;
 typedef struct { void *device; unsigned long long type, data; unsigned instance, compute; } event_data;
-static struct { char action[16]; unsigned long long xid; } gpus[MAX_GPUS];
-static unsigned count;
-static struct timespec delivered[MAX_GPUS], written;
+/* NVML is thread-safe, and the agent calls it from two threads. Each has its own copy of the file. */
+static _Thread_local struct { char action[16]; unsigned long long xid; } gpus[MAX_GPUS];
+static _Thread_local unsigned count;
+static _Thread_local struct timespec written;
+static struct timespec delivered[MAX_GPUS];
 
 static void load_recording(void) {
     struct stat status;
@@ -32,10 +34,11 @@ static void load_recording(void) {
     fclose(file);
 }
 static long number(void *device) { return (long)device - 1; }
-int nvmlInitWithFlags(unsigned flags) { load_recording(); return 0; }
-int nvmlDeviceGetCount_v2(unsigned *found) { *found = count; return 0; }
+int nvmlInitWithFlags(unsigned flags) { return 0; }
+int nvmlDeviceGetCount_v2(unsigned *found) { load_recording(); *found = count; return 0; }
 static int is_absent(unsigned index) { return !strcmp(gpus[index].action, "absent"); }
 int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **device) {
+    load_recording();
     *device = is_absent(index) ? NULL : (void *)(long)(index + 1);
     return is_absent(index) ? 999 : 0;
 }
@@ -51,7 +54,7 @@ int nvmlDeviceGetFieldValues(void *device, int wanted, field_value *values) {
     values->value.u = atoi(gpus[number(device)].action);
     return 0;
 }
-static int is(void *device, const char *action) { return !strcmp(gpus[number(device)].action, action); }
+static int is(void *device, const char *action) { load_recording(); return !strcmp(gpus[number(device)].action, action); }
 int nvmlDeviceGetMemoryInfo(void *device, unsigned long long total_free_used[3]) {
     unsigned long long used = is(device, "full") ? 79 : 3;
     total_free_used[0] = 80ull << 30, total_free_used[1] = (80 - used) << 30, total_free_used[2] = used << 30;
