@@ -29,6 +29,7 @@ from ciuic_agent.peers.handoff import HandoffReceiver
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.pod_state import PodState
+from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.requests import SaveRequester
 from ciuic_agent.saves.result_upload import create_result_upload
 from ciuic_agent.saves.source import ScriptSource
@@ -113,13 +114,15 @@ class CheckpointCoordinator:
         def handle_saved() -> None:
             loop.call_soon_threadsafe(self.handle_checkpoint_written)
 
+        periods = PeriodLog(pod.launcher.memory_dir / "attempt-periods.json")
         self._script = script = ScriptSource(
             pod.config,
             self.store,
             storage,
             self.requests,
             group,
-            results=create_result_upload(pod.config, self.store, pod.launcher),
+            periods=periods,
+            results=create_result_upload(pod.config, self.store, pod.launcher, periods),
             inputs=self.inputs,
             get_slot=lambda: pod.slot,
             get_replica_tiers=lambda: self.replicator.replica_tiers,

@@ -145,7 +145,7 @@ def redact_unfinished(text: str) -> str:
     """Redact text whose rest has not been written yet. An end that may be the beginning of a secret is removed."""
     text = redact(text)
     end = secret_formats.find_unfinished_secret(text)
-    for secret in _list_secrets():
+    for secret in list_secrets():
         start = text.find(secret[:MIN_PREFIX_CHARACTERS], max(len(text) - len(secret), 0))
         while start >= 0 and not secret.startswith(text[start:]):
             start = text.find(secret[:MIN_PREFIX_CHARACTERS], start + 1)
@@ -196,14 +196,15 @@ def _redact_field(name: str, value: Any) -> Any:
     return value
 
 
-def _list_secrets() -> set[str]:
+def list_secrets() -> set[str]:
+    """Return the registered values that are masked, in all of their forms."""
     with _store_keys_lock:
         return _secrets.union(*_store_keys.values())
 
 
 def _find_secrets(text: str) -> Iterator[Span]:
     """Yield the ranges to mask. They are unordered and may overlap."""
-    for secret in _list_secrets():
+    for secret in list_secrets():
         if secret in text:  # This is faster than `find`, and most lines have no secret.
             start = text.find(secret)
             while start >= 0:

@@ -22,6 +22,7 @@ from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import Ending, SourceDamagedError
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.coordinator import Coordinator
+from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.processes import Activity, ProcessObserver
 from ciuic_agent.saves.requests import SaveRequester
 from ciuic_agent.saves.source import ScriptSource
@@ -65,6 +66,7 @@ def create_source(
         expects_peers=lambda: False,
         on_saved=lambda: None,
         on_work=lambda: None,
+        periods=PeriodLog(Path(os.devnull, "periods.json")),
     )
 
 

@@ -163,6 +163,8 @@ class Disk:
         """The first directory, and the one in which the script saves now."""
         self.owned: set[str] = set()
         """The files that have changed during earlier attempts. On a disk that outlives the pod, that is no evidence."""
+        self.output_directories: set[str] = set()
+        """The roots that are a plain loop's output directory. See `outputs.py`."""
         self.modes: dict[str, int] = {}
         self.directories: dict[str, int] = {}
         """These two have the permission bits from the last `list_files`. Files with DEFAULT_MODE are left out."""

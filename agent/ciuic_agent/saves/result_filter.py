@@ -67,6 +67,11 @@ def _is_tool_directory(path: str, known_paths: Container[str]) -> bool:
     return any(mark in _ENVIRONMENT_MARKS for mark in marks) or is_cache(path, marks)
 
 
+def is_secret_file(path: str) -> bool:
+    """Return whether a file has the name of a credential, or is a core dump, which holds the pod's variables."""
+    return credential_files.has_credential_name(path.lstrip("/"))
+
+
 def holds_credential(path: str) -> bool:
     """Return whether a regular file or link has the name of a credential, a known kind of token, or one of the pod's.
 

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from ciuic_agent.saves import result_filter
 from ciuic_agent.saves.patterns import find_match, list_ancestors
+from ciuic_agent.saves.periods import Period, is_early, is_written
 from ciuic_store.parts import FileEntry, read_version_and_mode
 
 MAX_FILES = 10_000
@@ -28,16 +29,6 @@ MAX_CROWD = 200
 _MODEL_FILE = re.compile(
     r"\.(safetensors|pt|pth|ckpt|bin|distcp|gguf|onnx|pkl|joblib|h5|keras|msgpack|pdparams|model)$"
 )
-_SEPARATORS = re.compile(r"""[\s"'=,;&|<>()\[\]]+""")
-
-
-class Period(NamedTuple):
-    """One attempt in this pod, which lasts until the next begins. The times are from the clock of the file systems."""
-
-    attempt: int
-    started_ns: int
-    stepped_ns: int = 0
-    """The time of the first step, or 0 if none was seen."""
 
 
 class Place(NamedTuple):
@@ -57,27 +48,8 @@ class Findings:
 
 
 def is_result_time(changed_ns: int, periods: Sequence[Period], *, includes_startup: bool = False) -> bool:
-    """Return whether a file that has changed at this time is a result. The periods are in ascending order.
-
-    An attempt without a step counts from its start, unless a later one has trained. It has then only prepared.
-    """
-    begun = [period for period in periods if period.started_ns <= changed_ns]
-    if not begun or includes_startup:
-        return bool(begun)
-    if begun[-1].stepped_ns:
-        return changed_ns >= begun[-1].stepped_ns
-    return not any(period.stepped_ns for period in periods[len(begun) :])
-
-
-def list_named_paths(command: Iterable[str], working_directory: str) -> set[str]:
-    """Return the resolved paths that exist and that a command names, also in `--out=/x` or the text of `sh -c`."""
-    words: set[str] = set()
-    for argument in command:
-        text = os.path.expandvars(re.sub(r"\$\((\w+)\)", r"${\1}", argument))
-        words.update((text, text.partition("=")[2], *_SEPARATORS.split(text)))
-        words.update(quoted for _, quoted in re.findall(r"""(["'])(.+?)\1""", text))
-    paths = (os.path.join(working_directory, os.path.expanduser(word)) for word in words if word)  # noqa: PTH111, PTH118
-    return {os.path.realpath(path) for path in paths if os.path.exists(path)}  # noqa: PTH110 - it never raises
+    """Return whether a file that has changed at this time is a result. The periods are in ascending order."""
+    return is_written(changed_ns, periods) and (includes_startup or not is_early(changed_ns, periods))
 
 
 def search_places(

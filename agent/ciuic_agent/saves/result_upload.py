@@ -15,12 +15,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
-from ciuic.ipc import ray_cluster
-from ciuic.ipc.atomic_files import write_atomically
-from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.checkpoint_directory import UnprotectedSave
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import Ending
@@ -28,10 +24,11 @@ from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.ranks.unprotected_saves import locate_save
 from ciuic_agent.saves import result_filter, result_search
 from ciuic_agent.saves.attempt import Attempt, name_files
-from ciuic_agent.saves.disk import read_record
+from ciuic_agent.saves.named_paths import list_named_paths
 from ciuic_agent.saves.patterns import find_container
+from ciuic_agent.saves.periods import Period, PeriodLog
 from ciuic_agent.saves.processes import ProcessObserver
-from ciuic_agent.saves.result_search import Findings, Period, Place
+from ciuic_agent.saves.result_search import Findings, Place
 from ciuic_api.names import AGENT_PATH
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import CheckpointUse
@@ -65,15 +62,13 @@ class ResultUpload:
     """The results of one pod, across all attempts."""
 
     def __init__(
-        self, config: AgentConfig, repository: CheckpointRepository, record: Path, own_directories: Sequence[Path]
+        self, config: AgentConfig, repository: CheckpointRepository, periods: PeriodLog, own_directories: Sequence[Path]
     ) -> None:
-        """`record` is a file that outlives the container, as the results in an `emptyDir` do."""
         self._config = config
         self._repository = repository
-        self._record = record
         self._own_directories = [os.path.realpath(directory) for directory in own_directories]
         self.working_directory = os.path.realpath(config.working_directory or Path.cwd())
-        self._periods = read_record(record, tuple[Period, ...]) or ()
+        self._periods = periods
         self._command: _Command | None = None
         self._saves: set[UnprotectedSave] = set()
         """The reported saves of earlier attempts."""
@@ -86,24 +81,8 @@ class ResultUpload:
         if self._command is not None and self._command.attempt is attempt:
             return
         assert attempt.watcher.processes is not None
-        directive = attempt.restore.directive
         self._saves = self._list_saves(self._command) if self._command else set()
-        earlier = (period for period in self._periods if directive.run_start <= period.attempt < directive.attempt)
-        self._set_periods((*earlier, Period(directive.attempt, directory.stat().st_ctime_ns)))
         self._command = _Command(attempt, directory, attempt.watcher.processes)
-
-    def note_first_step(self) -> None:
-        """Record the time of the attempt's first step, before its directory is removed."""
-        if self._command is None or self._periods[-1].stepped_ns:
-            return
-        directories = self._command.directory, ray_cluster.get_directory(self._command.directory)
-        if stepped_ns := min(filter(None, map(Fact.FIRST_STEP.read_time_ns, directories)), default=0):
-            self._set_periods((*self._periods[:-1], self._periods[-1]._replace(stepped_ns=stepped_ns)))
-
-    def _set_periods(self, periods: tuple[Period, ...]) -> None:
-        self._periods = periods
-        with suppress(OSError):  # Only a restarted container would miss the record.
-            write_atomically(self._record, msgspec.json.encode(periods))
 
     @property
     def is_pending(self) -> bool:
@@ -115,7 +94,6 @@ class ResultUpload:
 
     def amend(self, use: CheckpointUse) -> CheckpointUse:
         """Add the outcome of the upload to a report."""
-        self.note_first_step()
         if (command := self._command) is None:
             return use
         has_no_outputs = use.has_no_outputs and not command.has_results
@@ -133,7 +111,7 @@ class ResultUpload:
 
     @property
     def _has_trained(self) -> bool:
-        return any(period.stepped_ns for period in self._periods)
+        return any(period.stepped_ns for period in self._periods.read())
 
     def _store(self, command: _Command, is_needed: Callable[[], bool]) -> None:
         directive = command.attempt.restore.directive
@@ -212,7 +190,7 @@ class ResultUpload:
         def is_covered(path: str) -> bool:
             return find_container(path, covered) is not None
 
-        named = result_search.list_named_paths(self._config.command, self.working_directory)
+        named = filter(os.path.exists, list_named_paths(self._config.command, self.working_directory))
         places = {Place(path) for path in named if not result_filter.is_within_tool_directory(path)}
         places.add(Place(self.working_directory))
         periods = self._list_periods(command)
@@ -224,10 +202,10 @@ class ResultUpload:
 
     def _list_periods(self, command: _Command) -> Sequence[Period]:
         """A PyTorch program that fails or is stopped before its first step has only downloaded its inputs."""
-        *earlier, last = self._periods
+        *earlier, last = periods = self._periods.read()
         has_succeeded = command.attempt.watcher.ending is Ending.SUCCEEDED
         if last.stepped_ns or has_succeeded or not command.processes.count_forward_passes():
-            return self._periods
+            return periods
         return *earlier, last._replace(stepped_ns=sys.maxsize)
 
     def _list_saves(self, command: _Command) -> set[UnprotectedSave]:
@@ -248,13 +226,13 @@ class ResultUpload:
 
 
 def create_result_upload(
-    config: AgentConfig, repository: CheckpointRepository | None, launcher: Launcher
+    config: AgentConfig, repository: CheckpointRepository | None, launcher: Launcher, periods: PeriodLog
 ) -> ResultUpload | None:
     """Return None without a store, and on a machine, whose whole disk outlives the run."""
     if repository is None or "/" in config.persistent_paths:
         return None
     own_directories = (launcher.memory_dir, launcher.disk_dir, launcher.scratch_dir)
-    return ResultUpload(config, repository, launcher.memory_dir / "attempt-periods.json", own_directories)
+    return ResultUpload(config, repository, periods, own_directories)
 
 
 def _is_read_only(path: str) -> bool:

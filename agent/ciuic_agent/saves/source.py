@@ -38,6 +38,7 @@ from ciuic_agent.saves.attempt import MAX_NAMED_FILES, UPDATE_SECONDS, Attempt, 
 from ciuic_agent.saves.collector import Collector
 from ciuic_agent.saves.disk import Disk, find_state_dir
 from ciuic_agent.saves.patterns import find_container, is_within_any
+from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.plan import build_plan, open_stored
 from ciuic_agent.saves.requests import SaveRequester
 from ciuic_agent.saves.restore import JointRestore
@@ -87,6 +88,7 @@ class ScriptSource(CheckpointSource):
         expects_peers: Callable[[], bool],
         on_saved: Callable[[], None],
         on_work: Callable[[], None],
+        periods: PeriodLog,
         results: ResultUpload | None = None,
     ) -> None:
         """Worker threads call `on_saved` when there is a new part for the peer, and `on_work` when there is more to
@@ -95,6 +97,7 @@ class ScriptSource(CheckpointSource):
         self._config = config
         self._repository = repository
         self._group = group
+        self._periods = periods
         self._results = results
         self._storage = storage
         self._requester = requester
@@ -269,6 +272,8 @@ class ScriptSource(CheckpointSource):
         """Begin to expect checkpoints, and return the environment variables that the ranks need."""
         attempt = self.last_started = self.attempt
         assert attempt is not None
+        attempt_dir.mkdir(parents=True, exist_ok=True)
+        self._periods.begin(attempt.restore.directive, attempt_dir)
         environ = attempt.start(attempt_dir)
         if self._results is not None:
             self._results.begin(attempt, attempt_dir)
@@ -291,8 +296,7 @@ class ScriptSource(CheckpointSource):
         """Note that nothing more is written in this attempt. This is called repeatedly."""
         if (attempt := self.attempt) is not None:
             attempt.handle_ranks_exited(ending)
-        if self._results is not None:
-            self._results.note_first_step()
+        self._periods.read()
         if (collector := self._collector) is not None:
             collector.worker.wake()
 

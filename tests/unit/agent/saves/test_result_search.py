@@ -7,7 +7,9 @@ import string
 import pytest
 
 from ciuic_agent.saves import result_filter, result_search
-from ciuic_agent.saves.result_search import Period, Place, is_result_time, list_named_paths, search_places, select_files
+from ciuic_agent.saves.named_paths import list_named_paths
+from ciuic_agent.saves.periods import Period
+from ciuic_agent.saves.result_search import Place, is_result_time, search_places, select_files
 from ciuic_store.credential_files import MAX_SEARCH_BYTES
 from tests.support.checkpoint_files import write_file
 
@@ -34,7 +36,8 @@ def test_paths_are_found_in_options_variables_and_shell_text(tmp_path, monkeypat
     monkeypatch.setenv("BASE", str(tmp_path))
     shell = f"train --out={tmp_path}/shell; cp x '{tmp_path}/with space' >$BASE/variable"
     command = ("plain", f"--out={tmp_path}/option", shell, "$(BASE)/kubernetes", "x" * 5000, "absent")
-    assert list_named_paths(command, str(tmp_path)) == {str(tmp_path / name) for name in names}
+    named = set(filter(os.path.exists, list_named_paths(command, str(tmp_path))))
+    assert named == {str(tmp_path / name) for name in names}
 
 
 def test_credentials_caches_and_environments_are_left_out(tmp_path):
