@@ -62,10 +62,11 @@ class ResultPublication:
         selection = publisher.publish()
         if selection.files:
             logger.info("the results are in %s", publisher.uri)
+        examples = [omission.names[0] for omission in selection.omitted.list_unexpected()]
         return Publication(
             is_done=True,
             uri=publisher.uri if selection.files else "",
             omitted_save_bytes=min(selection.omitted_save_bytes, 2**63 - 1),
-            omitted_files=len(selection.omitted_files),
-            omitted_example=repr(selection.omitted_files[-1])[:MAX_TEXT_CHARACTERS] if selection.omitted_files else "",
+            omitted_files=selection.omitted.count_unexpected(),
+            omitted_example=repr(examples[0])[:MAX_TEXT_CHARACTERS] if examples else "",
         )

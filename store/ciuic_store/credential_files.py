@@ -1,4 +1,4 @@
-"""Recognizes files that hold credentials, by their names and by their content. They are never uploaded or published.
+"""Recognizes files that hold credentials, by their names and by their content. They are not uploaded or published.
 
 Leaving out a source file breaks the job, so the content must have a token whose issuer gives it a fixed prefix and
 length. Placeholders, such as hf_xxxx and the keys in the documentation of AWS, do not count. A file is searched
@@ -8,7 +8,7 @@ both as bytes and as decoded text, so that no encoding hides a token.
 import codecs
 import io
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from pathlib import Path
 
 import yaml
@@ -76,8 +76,8 @@ NAME_PATTERNS = (
 )
 MAX_SEARCH_BYTES = 1024**2
 KEY_SEARCH_BYTES = 1024
-OVERLAP_BYTES = 1024
-"""Each block of a long text is searched with this much of the one before it, so that no token is cut in two."""
+ELF_HEADER_BYTES = 18
+"""This much of an ELF file includes its type."""
 MIN_DISTINCT_CHARACTERS = 10
 """A token that ends in fewer different characters is a placeholder."""
 
@@ -86,6 +86,10 @@ _TOKENS = [(kind, re.compile(rf"{prefix}{rest}(?![\w+-])".encode())) for kind, p
 """In a whole file, one search for each literal prefix is many times faster than one for all."""
 _KEY_FILE = re.compile(rb'(\A\s*|"private_key":\s*")-----BEGIN [A-Z ]*PRIVATE KEY')
 _SECRET_KIND = re.compile(rb"""kind["']?\s*:\s*["']?Secret\b""")
+_PICKLE_START = re.compile(rb"\x80[\x02-\x05]|PK\x03\x04")
+"""`torch.save` writes a zip file that begins with its pickle, which is not compressed."""
+_CORE_DUMP_START = re.compile(rb"\x7fELF.(\x01.{10}\x04\0|\x02.{10}\0\x04)", re.DOTALL)
+"""The type ET_CORE in either byte order."""
 _PICKLED_STRING = re.compile(rb"X(.)\0\0\0|\x8c(.)", re.DOTALL)
 """The opcodes BINUNICODE and SHORT_BINUNICODE, with the length of the string that follows."""
 
@@ -99,7 +103,7 @@ def may_hold_credentials(path: Path) -> bool:
         return True
     with path.open("rb") as file:
         start = file.read(KEY_SEARCH_BYTES)
-    return any(map(_KEY_FILE.search, (start, _create_transcoder(start)(start))))
+    return any(map(_KEY_FILE.search, (start, _transcode(start))))
 
 
 def has_credential_name(name: str) -> bool:
@@ -113,40 +117,50 @@ def find_credential(path: Path, name: str) -> str | None:
     if path.is_symlink():
         return None
     with path.open("rb") as file:
-        return search_content(name, file.read(MAX_SEARCH_BYTES))
+        content = file.read(MAX_SEARCH_BYTES)
+    text = _decode(content)
+    return None if text is None else _search_forms(name, text, content)
 
 
-def search_file(path: Path, values: Collection[bytes] = ()) -> bool:
-    """Return whether a credential or one of the `values` is anywhere in a text file, or at the start of another file.
-
-    `torch.save` puts all strings, such as a script's arguments, before the tensors. Raises OSError.
-    """
-    with path.open("rb") as file:
-        block = file.read(MAX_SEARCH_BYTES)
-        transcode = _create_transcoder(block)
-        text = transcode(block)
-        is_binary = b"\0" in text
-        if search_content(path.name, block) or (is_binary and find_token(_extract_pickled_strings(block))):
-            return True
-        while not any(find_token(form) or any(value in form for value in values) for form in {block, text}):
-            if is_binary or not (more := file.read(MAX_SEARCH_BYTES)):
-                return False
-            block = block[-OVERLAP_BYTES:] + more
-            text = text[-OVERLAP_BYTES:] + transcode(more)
-    return True
+def is_core_dump(start: bytes) -> bool:
+    """Return whether a file that begins with these bytes is the memory of a process."""
+    return _CORE_DUMP_START.match(start) is not None
 
 
-def is_binary_start(start: bytes) -> bool:
-    """Return whether a file that begins with these bytes is not text."""
-    return b"\0" in _create_transcoder(start)(start)
+def is_text_or_pickle(start: bytes) -> bool:
+    """Return whether a file that begins with these bytes is of a kind in which `is_private` finds tokens."""
+    return not _is_binary(start) or _PICKLE_START.match(start) is not None
 
 
-def _create_transcoder(start: bytes) -> Callable[[bytes], bytes]:
-    """Return a function that converts the consecutive blocks of a file, which begins with `start`, to UTF-8."""
+def is_private(name: str, start: bytes, secrets: Collection[bytes]) -> bool:
+    """Return whether the start of a file shows a core dump, one of the `secrets`, or a credential of a known format."""
+    if is_core_dump(start) or any(secret in start for secret in secrets):
+        return True
+    if _PICKLE_START.match(start):
+        return bool(find_token(start) or find_token(_extract_pickled_strings(start)))
+    text = _decode(start)
+    if text is None:
+        return False
+    return (text != start and any(secret in text for secret in secrets)) or bool(_search_forms(name, text, start))
+
+
+def _is_binary(start: bytes) -> bool:
+    return b"\0" in start and not start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+
+
+def _decode(content: bytes) -> bytes | None:
+    """Return a text as UTF-8, or None for other content."""
+    if _is_binary(content):  # Detecting an encoding is slow.
+        return None
+    text = _transcode(content)
+    return None if b"\0" in text else text
+
+
+def _transcode(start: bytes) -> bytes:
+    """Convert the start of a file to UTF-8."""
     # Most files are ASCII, and a project may have thousands.
     encoding = UTF_8 if start.isascii() else detect_encoding(read_sample(io.BytesIO(start)))
-    decoder = codecs.getincrementaldecoder(encoding)(errors="replace")
-    return lambda block: decoder.decode(block).removeprefix(BYTE_ORDER_MARK).encode()
+    return start.decode(encoding, errors="replace").removeprefix(BYTE_ORDER_MARK).encode()
 
 
 def _extract_pickled_strings(content: bytes) -> bytes:
@@ -155,11 +169,7 @@ def _extract_pickled_strings(content: bytes) -> bytes:
     return b"\n".join(content[start : start + length] for start, length in starts)
 
 
-def search_content(name: str, content: bytes) -> str | None:
-    """Return the credential in the first MAX_SEARCH_BYTES of a file as a phrase, or None."""
-    text = _create_transcoder(content)(content)
-    if b"\0" in text:
-        return None
+def _search_forms(name: str, text: bytes, content: bytes) -> str | None:
     return _search_text(name, text) or (_search_text(name, content) if text != content else None)
 
 

@@ -6,7 +6,8 @@ archive/results.json         the names that a job may have written; it is writte
 
 The run's prefix may be a folder with other files, so only the objects that the record names are replaced or deleted.
 Earlier results are deleted only once the new ones are written, and never if there are none. Other people may read the
-prefix, so it gets no repository, no Python environment and no file with a credential.
+prefix, so it gets no repository, no Python environment and no file with a credential. This is the only filter that
+looks into a script's files. The listing names all that is left out, here or by the pods.
 
 The files are copies. The chunks stay, so nothing is lost if publishing fails.
 """
@@ -27,7 +28,9 @@ from ciuic_store.backends.transfers import RangeReader, count_copy_threads, run_
 from ciuic_store.local_files import is_safe_name
 from ciuic_store.locations import Block
 from ciuic_store.manifest import list_blocks
+from ciuic_store.omissions import Cause, Omissions
 from ciuic_store.parts import CheckpointPart, FileRole, SaveKind, SaveRecord, list_older_numbered_saves
+from ciuic_store.redaction import list_secrets
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.repository.layout import RESULTS_DIRECTORY, RESULTS_LISTING
 from ciuic_store.selection import ExportError
@@ -43,7 +46,10 @@ MAX_INDEXED_FILES = 500_000
 SMALL_FILE_BYTES = 1024**2
 """Such a file shares its chunk with others, so it is read and written instead of being copied."""
 SMALL_BATCH_FILES = 32
-BINARY_SEARCH_BYTES = 4096
+HEADER_BYTES = 4096
+"""This much of a large file shows whether it is worth searching."""
+MIN_SECRET_CHARACTERS = 12
+"""A shorter secret also occurs by chance, as a number or a word."""
 _ENVIRONMENT_FILE = re.compile(r"(?P<directory>.+)/(pyvenv\.cfg|conda-meta/history)")
 
 
@@ -54,10 +60,10 @@ class ResultsRecord(msgspec.Struct, frozen=True):
 
 class Selection(NamedTuple):
     files: list[VersionFile]
+    omitted: Omissions
+    """The stored files that get no plain copy."""
     omitted_save_bytes: int = 0
     """The size of the newest save, or else of the best one, if it is too large to be published."""
-    omitted_files: Sequence[str] = ()
-    """The files beyond the limit, those with a credential, and those whose names are unsafe or in use."""
 
 
 def read_results_record(store: Store, prefix: str) -> ResultsRecord:
@@ -73,10 +79,15 @@ def select_results(files: Sequence[VersionFile], taken: Collection[str] = ()) ->
 
     A link to a selected file gets that file's content, because object stores have no links.
     """
-    files = _drop_tools(files)
-    omitted = [file.name for file in files if credential_files.has_credential_name(file.name)]
-    files = [file for file in files if not credential_files.has_credential_name(file.name)]
-    selected, omitted_save_bytes = _select_saves(files)
+    omitted = Omissions()
+
+    def keep(candidates: Sequence[VersionFile], kept: list[VersionFile], cause: Cause) -> list[VersionFile]:
+        omitted.add(cause, *sorted({file.name for file in candidates} - {file.name for file in kept}))
+        return kept
+
+    files = keep(files, _drop_tools(files), Cause.TOOL)
+    files = keep(files, [f for f in files if not credential_files.has_credential_name(f.name)], Cause.CREDENTIAL)
+    selected, omitted_save_bytes = _select_saves(files, omitted)
 
     regular = {file.name: file for file in selected if not file.link}
     selected = list(regular.values()) + [
@@ -87,14 +98,9 @@ def select_results(files: Sequence[VersionFile], taken: Collection[str] = ()) ->
     # A model and its configuration come before a directory with thousands of samples.
     neighbors = Counter(posixpath.dirname(file.name) for file in selected)
     selected.sort(key=lambda file: (neighbors[posixpath.dirname(file.name)], -file.size_bytes))
-    published: list[VersionFile] = []
-    for file in selected:
-        is_free = file.name not in taken and file.name != RESULTS_LISTING
-        if len(published) < MAX_OBJECTS and is_free and is_safe_name(file.name):
-            published.append(file)
-        else:
-            omitted.append(file.name)
-    return Selection(published, omitted_save_bytes, omitted)
+    free = [file for file in selected if file.name not in taken and file.name != RESULTS_LISTING]
+    selected = keep(selected, [file for file in free if is_safe_name(file.name)], Cause.UNUSABLE_NAME)
+    return Selection(keep(selected, selected[:MAX_OBJECTS], Cause.OBJECT_LIMIT), omitted, omitted_save_bytes)
 
 
 def _resolve_link(file: VersionFile) -> str:
@@ -110,7 +116,7 @@ def _drop_tools(files: Sequence[VersionFile]) -> list[VersionFile]:
     return [file for file in files if ".git" not in file.name.split("/") and not _find_above(file.name, environments)]
 
 
-def _select_saves(files: Sequence[VersionFile]) -> tuple[list[VersionFile], int]:
+def _select_saves(files: Sequence[VersionFile], omitted: Omissions) -> tuple[list[VersionFile], int]:
     """Return the files that belong to no declared save, to the newest one or to the best ones, and the omitted bytes.
 
     A save may be the best one if its framework says so, if a link leads to it, or if it is the last one of its name,
@@ -136,12 +142,14 @@ def _select_saves(files: Sequence[VersionFile]) -> tuple[list[VersionFile], int]
             if save not in older[file.location] or save in part.kept or _find_above(file.name, targets):
                 best.add(save)
 
+    omitted.add(Cause.OLDER_SAVE, *(file.name for save in sorted(others.keys() - best) for file in others[save]))
     omitted_bytes = 0
     for group in (newest, [file for save in best for file in others[save]]):
         size_bytes = sum(file.size_bytes for file in group)
         if size_bytes <= MAX_SAVE_BYTES:
             selected += group
         else:
+            omitted.add(Cause.LARGE_SAVE, *(file.name for file in group))
             omitted_bytes = omitted_bytes or size_bytes
     return selected, omitted_bytes
 
@@ -206,13 +214,15 @@ class Publisher:
         large = [file for file in selection.files if file.size_bytes > SMALL_FILE_BYTES]
         run_concurrently(partial(self._write_large_file, version), large, count_copy_threads())
         run_concurrently(self._write_small_files, _group_small_files(selection.files))
+        omitted = Omissions((*version.omitted.list_all(), *selection.omitted.list_all()))
         listing = {
             "jobUid": self._job_uid,
             "attempt": version.attempt,
             "files": {file.name: file.size_bytes for file in selection.files},
             "links": {file.name: file.link for file in _drop_tools(files) if file.link},
-            "omittedFiles": len(selection.omitted_files),
+            "omittedFiles": omitted.count_unexpected(),
             "omittedSaveBytes": selection.omitted_save_bytes,
+            "omitted": omitted.list_all(),
         }
         if outdated:
             run_concurrently(self._delete, outdated - blocking)
@@ -225,24 +235,26 @@ class Publisher:
         self._put(f"{self._prefix}/{RESULTS_RECORD}", msgspec.json.encode(record))
 
     def _drop_credentials(self, selection: Selection) -> Selection:
-        """Leave out the files that the upload of a project would refuse for their content."""
+        """Leave out core dumps, and the files with a known kind of token or with a value that the logs mask."""
+        values = (secret for secret in list_secrets() if len(secret) >= MIN_SECRET_CHARACTERS)
+        find = partial(self._find_credentials, [value.encode(errors="surrogateescape") for value in values])
         large = [[file] for file in selection.files if file.size_bytes > SMALL_FILE_BYTES]
-        found = run_concurrently(self._find_credentials, [*large, *_group_small_files(selection.files)])
+        found = run_concurrently(find, [*large, *_group_small_files(selection.files)])
         refused = {name for names in found for name in names}
-        files = [file for file in selection.files if file.name not in refused]
-        return selection._replace(files=files, omitted_files=[*selection.omitted_files, *sorted(refused)])
+        selection.omitted.add(Cause.CREDENTIAL, *sorted(refused))
+        return selection._replace(files=[file for file in selection.files if file.name not in refused])
 
-    def _find_credentials(self, files: Sequence[VersionFile]) -> list[str]:
+    def _find_credentials(self, secrets: Sequence[bytes], files: Sequence[VersionFile]) -> list[str]:
         first = files[0]
         if first.size_bytes <= SMALL_FILE_BYTES:
-            contents = _read_small_files(files)
-        elif credential_files.is_binary_start(first.location.read_start(first.stored_name, BINARY_SEARCH_BYTES)):
-            return []
+            starts = _read_small_files(files)
         else:
-            contents = [first.location.read_start(first.stored_name, credential_files.MAX_SEARCH_BYTES)]
+            starts = [first.location.read_start(first.stored_name, HEADER_BYTES)]
+            if credential_files.is_text_or_pickle(starts[0]):
+                starts = [first.location.read_start(first.stored_name, credential_files.MAX_SEARCH_BYTES)]
         self._on_progress()
-        pairs = zip(files, contents, strict=True)
-        return [file.name for file, content in pairs if credential_files.search_content(file.name, content)]
+        pairs = zip(files, starts, strict=True)
+        return [file.name for file, start in pairs if credential_files.is_private(file.name, start, secrets)]
 
     def _put(self, key: str, data: bytes) -> None:
         call_with_retries(partial(self._store.put, key, data))

@@ -5,6 +5,7 @@ Anything that can write to the store chooses the indexes, so the names in a merg
 
 import itertools
 import posixpath
+import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,10 +17,16 @@ from ciuic_api.wire.lineage import filter_by_lineage
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.locations import Location, StoredFile
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
+from ciuic_store.omissions import Omissions
 from ciuic_store.parts import CheckpointPart, FileEntry, FileRole
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.repository.chunks import CHUNK_NAME
 from ciuic_store.repository.updates import UpdateKey
 from ciuic_store.selection import ExportError
+
+_MODEL_FILE = re.compile(
+    r"\.(safetensors|pt|pth|ckpt|bin|distcp|gguf|onnx|pkl|joblib|h5|keras|msgpack|pdparams|model)$"
+)
 
 
 @dataclass
@@ -28,6 +35,8 @@ class Version:
     """The newest index of each pod, by slot. It is empty if the script has stored nothing."""
     results: dict[int, Location] = field(default_factory=dict)
     """The index of the files that each slot has left outside its directories. Its `workspace` is the command's."""
+    omitted: Omissions = field(default_factory=Omissions)
+    """The files that the pods have not stored."""
     attempt: int = 0
     """The last attempt that has contributed an index."""
     chunks: Mapping[str, int] = field(default_factory=dict)
@@ -107,6 +116,11 @@ def open_newest_version(
         version.attempt = max(version.attempt, key.attempt)
         file_count += len(version.results[slot].part.files)
         _check_file_count(file_count, max_files)
+        try:
+            omitted = run.updates.read_omissions(key)
+            version.omitted.extend((*omitted.own, *omitted.inherited))
+        except DamagedCheckpointError as error:
+            version.problems.append(f"the results of pod {slot} are damaged: {error}")
     return version
 
 
@@ -223,6 +237,7 @@ def _add_results(merged: dict[str, VersionFile], version: Version) -> None:
     bases = _list_bases(version.parts[min(version.parts)].part) if version.parts else ()
     first_by_path = {file.location.part.get_path(file.stored_name): file for file in reversed(merged.values())}
     directories = {parent for name in merged for parent in _list_parents(name)}
+    earlier_names = set()
 
     def is_taken(name: str) -> bool:
         return name in merged or name in directories or any(parent in merged for parent in _list_parents(name))
@@ -237,9 +252,14 @@ def _add_results(merged: dict[str, VersionFile], version: Version) -> None:
             link = posixpath.relpath(f"/{target}", posixpath.dirname(f"/{name}"))
         file = VersionFile(name, location, stored_name, link)
         if (first := first_by_path.get(path) or first_by_path.get(stored_name)) is not None:
-            if is_earlier or _summarize_content(first) == _summarize_content(file):
+            if _summarize_content(first) == _summarize_content(file):
                 continue
             name = f"pod-{slot}/{first.name}"
+            if is_earlier and first.name not in earlier_names:
+                kept_name = name_earlier_version(name if slot else first.name, file.entry)
+                if kept_name is None:
+                    continue
+                name = kept_name
         elif is_taken(name):
             name = path.lstrip("/")
         free_names = (f"{'_' * length}/{name}" for length in itertools.count(1))
@@ -247,12 +267,33 @@ def _add_results(merged: dict[str, VersionFile], version: Version) -> None:
         merged[name] = file._replace(name=name)
         first_by_path.setdefault(stored_name, merged[name])
         directories.update(_list_parents(name))
+        if is_earlier:
+            earlier_names.add(name)
+
+
+def is_model_file(name: str) -> bool:
+    """Return whether a file has an extension that is usual for weights."""
+    return _MODEL_FILE.search(name) is not None
+
+
+def name_earlier_version(name: str, entry: FileEntry) -> str | None:
+    """Return the name that an earlier pod's file gets if a later pod has one of its name, or None if it is replaced.
+
+    `logs/loss.csv` becomes `logs/attempt-1/loss.csv`, after the attempt that has stored it. A model, a link and an
+    empty file are replaced.
+    """
+    chunks = filter(None, (CHUNK_NAME.fullmatch(extent.chunk) for extent in entry.extents))
+    attempt = max((int(chunk["attempt"]) for chunk in chunks), default=None)
+    if attempt is None or is_model_file(name):
+        return None
+    directory, base = posixpath.split(name)
+    return posixpath.join(directory, f"attempt-{attempt}", base)
 
 
 def _order_results(version: Version) -> list[tuple[bool, int, str]]:
     """Return whether each result is from an earlier pod, its slot and its stored name, in order of precedence.
 
-    What an earlier pod has written counts only if no present one has that path.
+    What an earlier pod has written keeps its name only if no present one has that path.
     """
     results = []
     for slot, location in version.results.items():

@@ -1,5 +1,6 @@
-"""Test that a Complete job has stored the results beside its checkpoint directory, and neither its data nor a token."""
+"""Test that a Complete job has stored its results but not its data, and has published no token."""
 
+import json
 import string
 from pathlib import Path
 
@@ -31,19 +32,22 @@ torch.save({"token": os.environ["HF_TOKEN"]}, "run/settings.pt")
 
 
 @pytest.mark.suite("pods")
-def test_results_are_stored_without_the_download_and_the_token(
+def test_results_are_stored_without_the_download_and_published_without_the_token(
     apply: Apply, deepseek: Command, s3: S3, namespace: str, run_name: str, tmp_path: Path
 ) -> None:
     env = [{"name": "HF_TOKEN", "value": TOKEN}]
     job = apply(jobs.script("results", PROGRAM, nodes=1, checkpoint=jobs.checkpoint(run_name), env=env))
     status = job.wait_state("Complete")
-    assert [warning["reason"] for warning in list_own_warnings(status)] == ["OutputsNotSaved"]
-    assert "/tmp/run/environment.json" in str(status["warnings"]) and "/tmp/run/settings.pt" in str(status["warnings"])
+    assert [warning["reason"] for warning in list_own_warnings(status)] == ["ResultsNotPublished"]
 
     deepseek("download", "-n", namespace, "results", str(tmp_path / "got"))
     keys = s3.keys(run_name)
     for name in ("run/final/model.safetensors", "run/test.json"):
         assert (tmp_path / "got" / name).is_file() and any(key.endswith(f"/results/{name}") for key in keys)
-    contents = [s3.read(key) for key in keys]
-    assert sum(map(len, contents)) < 10**7
-    assert not any(TOKEN.encode() in content for content in contents)
+    assert sum(len(s3.read(key)) for key in keys) < 10**7
+    published = {key.partition("/results/")[2]: s3.read(key) for key in keys if "/results/" in key}
+    assert not any(TOKEN.encode() in content for content in published.values())
+    listing = json.loads(published[".ciuic-results.json"])
+    private = {"run/environment.json", "run/settings.pt"}
+    assert {*private, "/tmp/data.bin"} <= {name for omission in listing["omitted"] for name in omission["names"]}
+    assert listing["omittedFiles"] == 2 and all((tmp_path / "got" / name).is_file() for name in private)

@@ -12,6 +12,7 @@ from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import Attempt
 from ciuic_store.backends.factory import open_store
 from ciuic_store.chunks import ChunkWriter
+from ciuic_store.omissions import Omission, StoredOmissions
 from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileEntry, FileVersion, LocalPart, SaveKind, read_version
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.versions import merge_parts, open_newest_version
@@ -52,10 +53,12 @@ def store_update(
     run.updates.put_update(attempt, slot, part)
 
 
-def store_results(run: CheckpointRepository, files: Files, attempt: int = 1, slot: int = 0) -> None:
+def store_results(
+    run: CheckpointRepository, files: Files, attempt: int = 1, slot: int = 0, omitted: tuple[Omission, ...] = ()
+) -> None:
     """Store the files, by absolute path, that a command in /work has left outside its directories."""
     part = store_files(run, files, CheckpointId(0, attempt), slot, root="/work", workspace="/work")
-    run.updates.put_results(attempt, slot, part)
+    run.updates.put_results(attempt, slot, part, StoredOmissions(omitted))
 
 
 def store_checkpoint(run: CheckpointRepository, step: int, *pods: Files, attempt: int = 1, **fields: Any) -> None:

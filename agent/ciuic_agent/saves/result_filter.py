@@ -6,14 +6,16 @@ All functions block.
 
 import os
 import re
+import stat
 from collections.abc import Container
+from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 import psutil
 
 from ciuic_agent.ranks.caches import list_own_caches
 from ciuic_agent.saves.disk import is_cache
-from ciuic_api.secret_formats import is_secret_variable
 from ciuic_store import credential_files
 
 _TOOL_DIRECTORIES = (".cache", "__pycache__", "site-packages", "dist-packages", "node_modules")
@@ -32,8 +34,9 @@ _CACHE_VARIABLES = (
     "TRITON_CACHE_DIR",
     "PIP_CACHE_DIR",
 )
-_CREDENTIAL_VALUE = re.compile(r"\w[\w+/=.-]{11,}")
-"""A file is lost if it has such a value, so the form rules out a path and a word."""
+_DUMP_NAME = re.compile(r"(?<![a-z])core(?![a-z])|core_?(dump|file)|\.(dump|dmp)$", re.IGNORECASE)
+"""The names that the usual values of `kernel.core_pattern` give."""
+_CACHED_PATHS = 65_536
 
 
 def list_caches() -> frozenset[str]:
@@ -68,17 +71,23 @@ def _is_tool_directory(path: str, known_paths: Container[str]) -> bool:
 
 
 def is_secret_file(path: str) -> bool:
-    """Return whether a file has the name of a credential, or is a core dump, which holds the pod's variables."""
-    return credential_files.has_credential_name(path.lstrip("/"))
+    """Return whether a file has the name of a credential, or is a core dump, which holds the pod's variables.
 
-
-def holds_credential(path: str) -> bool:
-    """Return whether a regular file or link has the name of a credential, a known kind of token, or one of the pod's.
-
-    Raises OSError.
+    It reads only a file that is named like a dump, and never raises.
     """
-    if credential_files.has_credential_name(path.lstrip("/")):
-        return True
-    secrets = (value.strip() for name, value in os.environ.items() if is_secret_variable(name, value))
-    values = [value.encode() for value in secrets if _CREDENTIAL_VALUE.fullmatch(value)]
-    return not Path(path).is_symlink() and credential_files.search_file(Path(path), values)
+    has_credential_name, has_dump_name = _match_name(path)
+    return has_credential_name or (has_dump_name and credential_files.is_core_dump(_read_header(path)))
+
+
+@lru_cache(maxsize=_CACHED_PATHS)
+def _match_name(path: str) -> tuple[bool, bool]:
+    return credential_files.has_credential_name(path.lstrip("/")), bool(_DUMP_NAME.search(path.rpartition("/")[2]))
+
+
+def _read_header(path: str) -> bytes:
+    """Return the start of a regular file, or nothing. Opening a pipe would disturb its writer."""
+    with suppress(OSError, ValueError):
+        if stat.S_ISREG(os.lstat(path).st_mode):
+            with Path(path).open("rb", buffering=0) as file:
+                return file.read(credential_files.ELF_HEADER_BYTES)
+    return b""

@@ -1,8 +1,8 @@
 """Stores the files that `result_search.py` finds when a command has ended, whatever its exit code.
 
 They go into chunks, with an index that no restore reads. A new pod therefore lacks the results of its predecessor, so
-its index takes over those whose paths it does not have. A slot's newest index then lists all results of the run, and
-the chunks that it does not need are deleted.
+its index takes them over, under `attempt-N/` if it has their paths too. A slot's newest index then lists all results of
+the run, and the chunks that it does not need are deleted.
 
 The event loop calls all methods except `upload`. They touch only the agent's own directories.
 """
@@ -10,7 +10,7 @@ The event loop calls all methods except `upload`. They touch only the agent's ow
 import logging
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,12 +23,12 @@ from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.ranks.unprotected_saves import locate_save
 from ciuic_agent.saves import result_filter, result_search
-from ciuic_agent.saves.attempt import Attempt, name_files
+from ciuic_agent.saves.attempt import MAX_NAMED_FILES, Attempt, name_files
 from ciuic_agent.saves.named_paths import list_named_paths
 from ciuic_agent.saves.patterns import find_container
-from ciuic_agent.saves.periods import Period, PeriodLog
+from ciuic_agent.saves.periods import Period, PeriodLog, is_early
 from ciuic_agent.saves.processes import ProcessObserver
-from ciuic_agent.saves.result_search import Findings, Place
+from ciuic_agent.saves.result_search import Findings, Place, Saves, Search
 from ciuic_api.names import AGENT_PATH
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import CheckpointUse
@@ -36,14 +36,17 @@ from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.chunks import ChunkWriter
 from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.omissions import Cause, Omission, Omissions, StoredOmissions, describe_omission
 from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileEntry, FileRole, LocalPart, SaveKind
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.repository.chunks import RESULT_MARK
 from ciuic_store.repository.updates import UpdateKey
+from ciuic_store.versions import is_model_file, name_earlier_version
 
 logger = logging.getLogger(__name__)
 
 _SYSTEM_PATHS = ("/proc", "/sys", "/dev", AGENT_PATH)
+_TEMPORARY_PATH = "/tmp"
 
 
 @dataclass
@@ -75,6 +78,8 @@ class ResultUpload:
         self._writer = ChunkWriter(repository, RESULT_MARK)
         self._stored_names: set[str] = set()
         """The results that were on this disk. If one is absent later, the script has deleted it."""
+        self._lost: Omissions | None = None
+        """What the slot's earlier pods have left out. It is None until this pod has stored an index."""
 
     def begin(self, attempt: Attempt, directory: Path) -> None:
         """Note that the command of an attempt is about to start. This cancels an upload for the previous one."""
@@ -116,32 +121,32 @@ class ResultUpload:
     def _store(self, command: _Command, is_needed: Callable[[], bool]) -> None:
         directive = command.attempt.restore.directive
         attempts = range(directive.run_start, directive.attempt + 1)
-        found = self._search(command)
+        selected = self._search(command, is_needed)
         key = self._repository.updates.find_results(attempts).get(directive.slot)
-        if key is None and not found.files and not found.omitted:
+        if key is None and not selected.files and not selected.omitted.list_all():
             return
-        earlier = self._read_earlier(key) if key else {}
-        for name in self._stored_names & earlier.keys():  # This attempt may have rewritten one before its first step.
-            with suppress(OSError):
-                result_search.add_file(found, str(Path(self.working_directory, name)))
-        selected = result_search.select_files(found)
+        earlier, earlier_omissions = self._read_earlier(key) if key else ({}, ())
         part = self._describe_part(command, selected.files)
         local = LocalPart(part, directive.slot, lambda name: (Path(part.root, name), part.files[name].version))
         stored = self._writer.upload(local, is_needed)
-        selected.omitted |= dict.fromkeys(self._writer.changed, "it changed during its upload")
+        selected.omitted.add(Cause.CHANGED, *(part.get_path(name) for name in self._writer.changed))
 
-        inherited = sorted(earlier.keys() - stored.files.keys() - self._stored_names)
-        inherited = inherited[: result_search.MAX_FILES]
-        files = {name: replace(earlier[name], role=FileRole.OLDER_SAVE) for name in inherited} | stored.files
+        lost = Omissions(_drop_rewritten(earlier_omissions) if self._lost is None else self._lost.list_all())
+        foreign = {name: entry for name, entry in earlier.items() if name not in self._stored_names}
+        inherited, excess = inherit_files(foreign, stored.files)
+        lost.add(Cause.LIMIT, *map(part.get_path, excess))
+        files = inherited | stored.files
         index = replace(stored, files=files)
         if not is_needed():
             raise TransferCanceledError
-        self._repository.updates.put_results(directive.attempt, directive.slot, index)
+        omitted = StoredOmissions(selected.omitted.list_all(), lost.list_all())
+        self._repository.updates.put_results(directive.attempt, directive.slot, index, omitted)
         self._stored_names = set(stored.files)
+        self._lost = lost
         chunks = self._repository.chunks
         chunks.delete_chunks(chunks.list_result_chunks(directive.slot, attempts) - index.list_chunks().keys())
         command.has_results = bool(files)
-        command.omitted = _describe_omissions(directive.slot, selected.omitted)
+        command.omitted = _describe_omissions(directive.slot, Omissions((*omitted.own, *omitted.inherited)))
         if stored.files:
             logger.info("stored the results %s", name_files(list(stored.files)))
         if command.omitted:
@@ -164,41 +169,76 @@ class ResultUpload:
             is_final=True,
         )
 
-    def _read_earlier(self, key: UpdateKey) -> dict[str, FileEntry]:
-        """Return the intact files of the slot's last index, unless a training has shown that they were its inputs."""
+    def _read_earlier(self, key: UpdateKey) -> tuple[dict[str, FileEntry], Sequence[Omission]]:
+        """Return the intact files of the slot's last index and what it lacks.
+
+        Both are empty if a training has since shown that those files were its inputs.
+        """
         try:
             part = self._repository.updates.read_update(key, lambda: True).part
         except (DamagedCheckpointError, ObjectNotFoundError) as error:
             logger.warning("the results of attempt %d cannot be read: %s", key.attempt, error)
-            return {}
+            return {}, ()
         if part.kind is SaveKind.MIRRORED and self._has_trained:
-            return {}
+            return {}, ()
+        omitted = StoredOmissions()
+        with suppress(DamagedCheckpointError):  # The files are still of use.
+            omitted = self._repository.updates.read_omissions(key)
         missing = set(self._repository.chunks.find_missing_chunks(part.list_chunks()))
         files = part.files.items()
-        return {name: entry for name, entry in files if all(extent.chunk not in missing for extent in entry.extents)}
+        intact = {name: entry for name, entry in files if all(extent.chunk not in missing for extent in entry.extents)}
+        lacking = Omissions((*omitted.own, *omitted.inherited))
+        lacking.add(Cause.DAMAGED, *map(part.get_path, sorted(part.files.keys() - intact.keys())))
+        return intact, lacking.list_unexpected()
 
     # --- The search ---
 
-    def _search(self, command: _Command) -> Findings:
+    def _search(self, command: _Command, is_needed: Callable[[], bool]) -> Findings:
+        """Return the files to store, and all that this pod leaves out, also from its directories."""
         disk = command.attempt.restore.disk
         with disk.access():
+            listing = dict(command.attempt.watcher.tracker.scan.listing)
             directories = [root for root, is_whole in disk.journal.roots.items() if is_whole]
-            covered = {*directories, disk.workspace, *command.attempt.watcher.tracker.scan.listing}
-            covered |= disk.journal.copies.keys()
+            covered = {*directories, disk.workspace, *listing, *disk.journal.copies}
+            outputs = set(disk.output_directories)
+            unlisted = {Cause.CROWDED: sorted(disk.skipped), Cause.ENCODING: sorted(disk.unreadable)}
         covered |= {*self._config.persistent_paths, *self._own_directories, *_SYSTEM_PATHS}
-
-        def is_covered(path: str) -> bool:
-            return find_container(path, covered) is not None
-
-        named = filter(os.path.exists, list_named_paths(self._config.command, self.working_directory))
-        places = {Place(path) for path in named if not result_filter.is_within_tool_directory(path)}
-        places.add(Place(self.working_directory))
         periods = self._list_periods(command)
-        for save in self._list_saves(command):
-            places.update(self._list_places(save, periods))
-        writable = [place for place in places if place.path != "/" and not is_covered(place.path)]
-        writable = [place for place in writable if not _is_read_only(place.path)]
-        return result_search.search_places(writable, periods, is_covered, self._config.excluded_paths)
+        located = [(str(path), save) for save in self._list_saves(command) if (path := locate_save(save))]
+        located = [(path, save) for path, save in located if path != self.working_directory]
+        saves = Saves(path for path, _ in located)
+        # After a resume, a stage with no step left saves before the next one.
+        early_saves = Saves(path for path, save in located if is_early(save.modified_ns, periods))
+        # This attempt may have rewritten a result before its first step.
+        stored = {str(Path(self.working_directory, name)) for name in self._stored_names}
+        places = self._list_places(outputs, saves)
+        search = Search(
+            places=[place for place in places if find_container(place.path, covered) is None],
+            periods=periods,
+            covered=covered,
+            later_files=(path for path, file in listing.items() if not is_early(file.modified_ns, periods)),
+            excluded=self._config.excluded_paths,
+            saves=saves,
+            is_known_result=lambda path: path in stored or path in early_saves,
+            is_needed=is_needed,
+        )
+        selected = result_search.select_files(search.find_files(), saves)
+        for cause, paths in unlisted.items():
+            selected.omitted.add(cause, *(path for path in paths if not disk.is_persistent(path)))
+        return selected
+
+    def _list_places(self, outputs: set[str], saves: Saves) -> list[Place]:
+        """Return where to search. The directory of a saved file has its other files, such as `config.json`."""
+        named = filter(os.path.exists, list_named_paths(self._config.command, self.working_directory))
+        trees = {path for path in named if not result_filter.is_within_tool_directory(path)}
+        trees |= {self.working_directory, *saves.paths, *(outputs - {_TEMPORARY_PATH})}
+        flat = outputs | {str(path.parent) for path in map(Path, saves.paths) if not path.is_dir()}
+        shared = (self.working_directory, _TEMPORARY_PATH)
+        return [
+            Place(path, is_recursive=path in trees, is_shared=path in shared)
+            for path in trees | flat
+            if path != "/" and find_container(path, self._config.persistent_paths) is None and not _is_read_only(path)
+        ]
 
     def _list_periods(self, command: _Command) -> Sequence[Period]:
         """A PyTorch program that fails or is stopped before its first step has only downloaded its inputs."""
@@ -210,19 +250,6 @@ class ResultUpload:
 
     def _list_saves(self, command: _Command) -> set[UnprotectedSave]:
         return self._saves.union(*(record.unprotected_saves for record in command.processes.observations))
-
-    def _list_places(self, save: UnprotectedSave, periods: Sequence[Period]) -> list[Place]:
-        """Return a reported save and the directory of its other files, such as further shards or `config.json`.
-
-        A save counts even before the first step: after a resume, a stage with no step left saves before the next one.
-        """
-        path = locate_save(save)
-        if path is None or str(path) == self.working_directory:
-            return []
-        places = [Place(str(path), includes_startup=not result_search.is_result_time(save.modified_ns, periods))]
-        if not path.is_dir():
-            places.append(Place(str(path.parent), is_recursive=False))
-        return places
 
 
 def create_result_upload(
@@ -242,8 +269,47 @@ def _is_read_only(path: str) -> bool:
     return True
 
 
-def _describe_omissions(slot: int, omitted: dict[str, str]) -> str:
-    paths: dict[str, list[str]] = {}
-    for path, reason in omitted.items():
-        paths.setdefault(reason, []).append(path)
-    return " ".join(f"Pod {slot} has not stored {name_files(paths[reason])}: {reason}." for reason in paths)
+def inherit_files(
+    earlier: Mapping[str, FileEntry], own: Mapping[str, FileEntry]
+) -> tuple[dict[str, FileEntry], list[str]]:
+    """Return the stored files of earlier pods that stay beside a pod's own, and the names of those above the limits.
+
+    Models come first and have no limit in bytes, because they may be reported saves. Then come the newest files.
+    """
+    files = {name: entry for name, entry in earlier.items() if name not in own}
+    for name in sorted(earlier.keys() & own.keys()):
+        entry = earlier[name]
+        if (entry.version.size_bytes, entry.crc32s) == (own[name].version.size_bytes, own[name].crc32s):
+            continue
+        kept_name = name_earlier_version(name, entry)
+        while kept_name is not None and (kept_name in files or kept_name in own):
+            kept_name = name_earlier_version(kept_name, entry)
+        if kept_name is not None:
+            files[kept_name] = entry
+
+    inherited: dict[str, FileEntry] = {}
+    excess = []
+    free_bytes = result_search.MAX_BYTES
+    for name in sorted(files, key=lambda name: (not is_model_file(name), -files[name].version.modified_ns)):
+        size_bytes = 0 if is_model_file(name) else files[name].version.size_bytes
+        if len(inherited) < result_search.MAX_FILES and size_bytes <= free_bytes:
+            inherited[name] = replace(files[name], role=FileRole.OLDER_SAVE)
+            free_bytes -= size_bytes
+        else:
+            excess.append(name)
+    return inherited, excess
+
+
+def _drop_rewritten(omissions: Sequence[Omission]) -> list[Omission]:
+    """Return an earlier pod's omissions without the paths that this pod has, because its own search judges those."""
+    remaining = []
+    for omission in omissions:
+        names = tuple(name for name in omission.names if not os.path.lexists(name))
+        if names:  # If all examples are back, the files that were only counted are probably back too.
+            remaining.append(replace(omission, names=names, count=omission.count - len(omission.names) + len(names)))
+    return remaining
+
+
+def _describe_omissions(slot: int, omitted: Omissions) -> str:
+    texts = (describe_omission(omission, MAX_NAMED_FILES) for omission in omitted.list_unexpected())
+    return " ".join(f"Pod {slot} has not stored {text}." for text in texts)

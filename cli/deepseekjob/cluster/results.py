@@ -24,6 +24,7 @@ from ciuic_store.backends.base import PART_BYTES, ObjectInfo, Store, StoreError,
 from ciuic_store.backends.remote import RemoteStore
 from ciuic_store.local_files import is_selected, write_files
 from ciuic_store.locations import StoredFile, list_saved_files
+from ciuic_store.omissions import describe_omission
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_archive import RunArchive
 from ciuic_store.selection import CheckpointSelector, ExportError, hold_checkpoint
@@ -42,6 +43,7 @@ ProgressCallback = Callable[[int, int], None]
 LIVE_COMMAND = (names.AGENT_PYTHON, "-m", "ciuic_agent.project.live_files")
 MAX_LIVE_FILE_BYTES = 64 * 1024**2
 """A larger file of a running job is usually a checkpoint, so it is read from the training pod only on request."""
+MAX_OMITTED_NAMES = 10
 LAST_EXPORT_FILES = ("config.json", "adapter_config.json")
 
 
@@ -231,6 +233,12 @@ def _download_version(store: Store, location: RunLocation, attempt: int | None, 
     version = open_newest_version(run, attempt)
     for problem in version.problems:
         report_warning(f"some files may be outdated or missing, because {problem}")
+    for omission in version.omitted.list_all():
+        text = describe_omission(omission, MAX_OMITTED_NAMES)
+        if omission.is_expected:
+            report_hint(f"The job has not stored {text}.")
+        else:
+            report_warning(f"the job has not stored {text}")
     files = [file.as_stored_file() for file in merge_parts(version)]
     run_start = run.archive.read_run_start()
     if not files and attempt is None and run_start:

@@ -15,6 +15,7 @@ chunks/<slot>/<step>.a<attempt>.<uid>.<id>    contents of files; written before 
 mirror/<attempt>.<uid>/<slot>.json            the index of a pod's files since the last checkpoint; it is overwritten
 mirror/<attempt>.<uid>/<slot>.final.json      the same, after the last process of the attempt had ended
 mirror/<attempt>.<uid>/<slot>.results.json    the index of the files that the pod has left outside its directories
+mirror/<attempt>.<uid>/<slot>.omitted.json    the files that this index lacks; written before it
 results/                                      the last successful script's files; see `ciuic_store.results`
 export/                                       the built-in trainer's model, unless `training.export.path` is set
 diagnostics/a<attempt>/                       what the pods collected about a stall or a failure

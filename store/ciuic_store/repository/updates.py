@@ -4,7 +4,8 @@ Each slot overwrites its update during an attempt, and writes a final one beside
 The contents of the files are in chunks.
 
 A slot's *results* are the files that its command has left elsewhere. They have an index of the same format under
-another name, so that no restore or fork reads it. The slot's newest one replaces all earlier ones of the run.
+another name, so that no restore or fork reads it. The slot's newest one replaces all earlier ones of the run. A record
+beside it names what the pod has left out.
 """
 
 import re
@@ -17,6 +18,7 @@ import msgspec
 from ciuic_store.backends.base import ObjectNotFoundError, Store
 from ciuic_store.locations import Location
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
+from ciuic_store.omissions import StoredOmissions
 from ciuic_store.parts import CheckpointPart, decode_part
 from ciuic_store.repository.chunks import ChunkStore
 from ciuic_store.repository.layout import RunLayout
@@ -54,10 +56,21 @@ class UpdateStore:
         name = f"{slot}.final.json" if part.is_final else f"{slot}.json"
         self._store.put(self._layout.get_key("mirror", self._layout.get_name(attempt), name), msgspec.json.encode(part))
 
-    def put_results(self, attempt: int, slot: int, part: CheckpointPart) -> None:
-        """Store the index of a slot's results."""
-        key = self._layout.get_key("mirror", self._layout.get_name(attempt), f"{slot}.results.json")
-        self._store.put(key, msgspec.json.encode(part))
+    def put_results(self, attempt: int, slot: int, part: CheckpointPart, omitted: StoredOmissions) -> None:
+        """Store the index of a slot's results. What it lacks is stored first, so that it never looks complete."""
+        stem = self._layout.get_key("mirror", self._layout.get_name(attempt), str(slot))
+        self._store.put(f"{stem}.omitted.json", msgspec.json.encode(omitted))
+        self._store.put(f"{stem}.results.json", msgspec.json.encode(part))
+
+    def read_omissions(self, results: UpdateKey) -> StoredOmissions:
+        """Return what an index of results lacks. The texts are not trusted. Raises DamagedCheckpointError."""
+        try:
+            data, _ = self._store.get(f"{results.key.removesuffix('.results.json')}.omitted.json")
+            return msgspec.json.decode(data, type=StoredOmissions)
+        except ObjectNotFoundError:  # Earlier releases wrote none.
+            return StoredOmissions()
+        except (ValueError, msgspec.DecodeError) as error:
+            raise DamagedCheckpointError(f"the list of omitted files cannot be read: {error}") from error
 
     def find_results(self, attempts: range) -> dict[int, UpdateKey]:
         """Return the newest index of results that each slot has stored in some attempts. `read_update` opens it."""

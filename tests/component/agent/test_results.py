@@ -7,7 +7,9 @@ from pathlib import Path
 import pytest
 
 from ciuic.protocol.records import CheckpointId
+from ciuic_store.omissions import Cause
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.versions import open_newest_version
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import has_exited, request_start
 from tests.component.agent.directory_job import FRAMEWORK, Job, send_command
@@ -46,23 +48,27 @@ def write(name: str, text: str) -> str:
     return f"Path('run').mkdir(exist_ok=True); Path('run/{name}').write_text(f'{text}')"
 
 
-async def test_files_since_the_first_step_are_stored_without_downloads_and_tokens(job: Job, run, tmp_path) -> None:
+async def test_results_are_stored_whatever_their_content_but_without_downloads(job: Job, run, tmp_path) -> None:
     await job.launch(FRAMEWORK, shared=False)
     await job.execute(f"{DOWNLOAD}; {STEP.format(1)}; {write('same', '=')}; {write('rank', '{rank}')}; save(1)")
-    await job.execute(write("args.json", TOKEN), 0)
+    await job.execute(f"{write('args.json', TOKEN)}; {write('.env', 'A=1')}", 0)
     export = f"""
 final = Path('{tmp_path}/elsewhere'); final.mkdir()
 with checkpoints.exports.writing(final):
     (final / 'config.json').write_text('config'); (final / 'model.safetensors').write_text('weights')"""
     await job.execute(export, 0)
     reports = await end(job, 0)
-    assert read_results(run) == {"run/same": b"=", "run/rank": b"0", "pod-1/run/rank": b"1"}
+    expected = {"run/same": b"=", "run/rank": b"0", "pod-1/run/rank": b"1", "run/args.json": TOKEN.encode()}
+    assert read_results(run) == expected
     files = read_newest_files(run)
     assert "checkpoint-1/rank_0.bin" in files and "data.bin" not in files
     assert {b"config", b"weights"} <= set(files.values())
     chunks = b"".join(run.chunks.read_chunk(name, range(size)) for name, size in run.chunks.list_chunks().items())
-    assert b"downloaded" not in chunks and TOKEN.encode() not in chunks
-    assert "run/args.json: it holds a credential" in reports[0].checkpoint_use.omitted_results
+    assert b"downloaded" not in chunks
+    assert f"run/.env: {Cause.CREDENTIAL_NAME}" in reports[0].checkpoint_use.omitted_results
+    assert not reports[1].checkpoint_use.omitted_results, "a download deserves no warning"
+    omitted = {omission.reason: omission.count for omission in open_newest_version(run).omitted.list_all()}
+    assert (omitted[Cause.DATA], omitted[Cause.CREDENTIAL_NAME]) == (2, 1)
     warnings = [warning for report in reports for warning in report.warnings if HOST_DISK not in warning.message]
     assert not warnings, "a warning of the agent would fail the job"
 
@@ -72,11 +78,11 @@ async def test_a_real_optimizer_step_separates_a_download_from_the_results(job: 
     await job.execute(f"""
 import torch
 net = torch.nn.Linear(4, 4); optimizer = torch.optim.SGD(net.parameters())
-net(torch.ones(4)); {DOWNLOAD}
+net(torch.ones(4)); {write("vocab.json", "0")}; {DOWNLOAD}
 for _ in range(3): net(torch.ones(4)).sum().backward(); optimizer.step()
-{write("test.json", "1")}; torch.save({{'hub_token': '{TOKEN}'}}, 'run/training_args.bin')""")
+{write("test.json", "1")}""")
     await end(job, 0)
-    assert read_results(run) == {"run/test.json": b"1"}
+    assert read_results(run) == {"run/vocab.json": b"0", "run/test.json": b"1"}
     assert "data.bin" not in read_newest_files(run)
 
 
@@ -85,18 +91,21 @@ async def test_a_reported_save_counts_before_the_first_step_but_brings_no_downlo
     export = "with checkpoints.exports.writing(Path('{0}')): Path('{0}/model.safetensors').write_text('{1}')\n"
     (tmp_path / "early").mkdir()
     await job.execute(export.format(tmp_path / "early", "early"))
-    await job.execute(f"{DOWNLOAD}; {STEP.format(1)}; save(1); time.sleep(0.05)")
+    download = "with open('data.bin', 'wb') as file: file.truncate(2 * 10**9)\ntime.sleep(0.05)"
+    await job.execute(f"{download}; {STEP.format(1)}; save(1); time.sleep(0.05)")
     await job.execute(export.format(".", "late"))
     await end(job, 0)
-    contents = set(read_newest_files(run).values())
-    assert {b"early", b"late"} <= contents and b"downloaded" not in contents
+    assert sum(run.chunks.list_chunks().values()) < 10**7
+    assert {b"early", b"late"} <= set(read_newest_files(run).values())
 
 
 async def test_results_outlive_restarts_and_are_never_restored(job: Job, run) -> None:
     await job.launch(FRAMEWORK, shared=True, nodes=1)
     await job.execute(f"{STEP.format(1)}; save(1); {write('first', '1')}; {write('log', 'old')}")
+    await job.execute(write("lost.key", "x"))
     await job.wait_for_commit("1.a1")
     await end(job, 1)
+    (job.pods[0].directory / "run/lost.key").unlink()  # All pods of this test see one disk.
 
     job.create_pod(0, FRAMEWORK, shared=True, nodes=1)
     await job.stop_ranks()
@@ -114,7 +123,9 @@ async def test_results_outlive_restarts_and_are_never_restored(job: Job, run) ->
     await job.execute(f"{DOWNLOAD}; {STEP.format(3)}; save(3); {write('log', 'new')}; os.remove('run/temporary')")
     await job.wait_for_commit("3.a3")
     await end(job, 0)
-    assert read_results(run) == {"run/first": b"1", "run/log": b"new", "run/second": b"2"}
+    assert read_results(run) == {"run/first": b"1", "run/log": b"new", "run/attempt-1/log": b"old", "run/second": b"2"}
+    [omission] = open_newest_version(run).omitted.list_unexpected()
+    assert omission.count == 1 and omission.names[0].endswith("/run/lost.key")
     assert "data.bin" not in read_newest_files(run)
 
 

@@ -1,8 +1,11 @@
 """Tests that downloads, forks and published results all have the newest version of a script's directories."""
 
+import io
 import json
 import os
+import pickle
 import string
+import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,6 +17,7 @@ from ciuic_store import results
 from ciuic_store.__main__ import main
 from ciuic_store.backends.base import StoreFullError
 from ciuic_store.backends.directory import DirectoryStore
+from ciuic_store.omissions import MAX_NAMES, Cause, Omission
 from ciuic_store.parts import NO_CHECKPOINT, SaveKind, SaveRecord
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.repository.layout import RESULTS_LISTING
@@ -56,11 +60,13 @@ def test_results_get_the_names_that_the_directories_leave_free(run: CheckpointRe
     assert run.updates.open_update(0, NO_CHECKPOINT, 0, lambda: True).part.files.keys() == {"score", "logs/a"}
 
 
-def test_results_of_several_pods_with_one_path_are_all_kept_unless_they_are_outdated(run: CheckpointRepository) -> None:
-    store_results(run, {"/work/model": b"old", "/work/early": b"early"}, attempt=1, slot=0)
-    store_results(run, {"/work/model": b"new", "/work/same": b"=", "/work/log": b"1"}, attempt=2, slot=1)
+def test_results_of_several_pods_with_one_path_are_all_kept_except_outdated_models(run: CheckpointRepository) -> None:
+    store_results(run, {"/work/m.pt": b"old", "/work/early": b"early", "/work/log": b"0"}, attempt=1, slot=0)
+    store_results(run, {"/work/m.pt": b"new", "/work/same": b"=", "/work/log": b"1"}, attempt=2, slot=1)
     store_results(run, {"/work/same": b"=", "/work/log": b"2"}, attempt=2, slot=2)
-    expected = {"model": b"new", "early": b"early", "same": b"=", "log": b"1", "pod-2/log": b"2"}
+    store_results(run, {"/work/early": b"3", "/work/log": b"3"}, attempt=1, slot=3)
+    expected = {"m.pt": b"new", "early": b"early", "same": b"=", "log": b"1", "pod-2/log": b"2"}
+    expected |= {"attempt-1/log": b"0", "pod-3/attempt-1/log": b"3", "pod-3/early": b"3"}
     assert read_newest_files(run) == expected
     run.archive.put_run_start(3)
     assert read_newest_files(run) == {}
@@ -190,6 +196,14 @@ def read_results(base: Path) -> dict[str, bytes]:
     return files
 
 
+def read_listing(base: Path) -> dict:
+    return json.loads((base / "run/results" / RESULTS_LISTING).read_text())
+
+
+def read_omitted(base: Path) -> dict[str, set[str]]:
+    return {omission["reason"]: set(omission["names"]) for omission in read_listing(base)["omitted"]}
+
+
 def list_saves(*oldest_first: str) -> dict[str, SaveRecord]:
     return {name: SaveRecord(SaveKind.DECLARED, CheckpointId(step, 1), 0) for step, name in enumerate(oldest_first)}
 
@@ -215,6 +229,9 @@ def test_results_have_no_older_numbered_save(
         expected["step-3/a"] = b"33"
     assert read_results(tmp_path) == expected
     assert selection.omitted_save_bytes == (0 if max_save_bytes == 2 else 2)
+    large = {} if max_save_bytes == 2 else {Cause.LARGE_SAVE: {"step-3/a"}}
+    assert read_omitted(tmp_path) == {Cause.OLDER_SAVE: {"step-1", "step-2/a/b"}, **large}
+    assert read_listing(tmp_path)["omittedFiles"] == 0
 
 
 def test_results_have_the_best_save(run: CheckpointRepository, tmp_path: Path) -> None:
@@ -232,8 +249,62 @@ def test_results_have_no_repository_environment_or_credential(run: CheckpointRep
     tools = {"lib/.git/config": b"", "env/pyvenv.cfg": b"", "env/bin/pip": b"", "c/conda-meta/history": b"", "c/a": b""}
     safe = {"lib/model.py": b"code", "model.bin": (b"\0" + token).ljust(2**21)}
     store_update(run, {**secrets, **tools, **safe, "alias": ".env", "other-alias": "train.log"})
-    assert set(publish(tmp_path).omitted_files) == {*secrets, "other-alias"}
+    publish(tmp_path)
+    assert read_omitted(tmp_path) == {Cause.CREDENTIAL: {*secrets, "other-alias"}, Cause.TOOL: set(tools)}
     assert read_results(tmp_path) == safe
+
+
+@pytest.mark.parametrize("weight_bytes", [10, 2**21])
+def test_results_have_no_core_dump_and_no_pickle_or_text_with_a_secret(
+    run: CheckpointRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, weight_bytes: int
+) -> None:
+    monkeypatch.setattr(results, "list_secrets", lambda: {"a-key-of-this-pod", "123456"})
+
+    def serialize(stem: str, value: str) -> dict[str, bytes]:
+        state = {"hub_token": value, "weights": bytes(weight_bytes)}
+        archive = io.BytesIO()
+        with zipfile.ZipFile(archive, "w") as file:
+            file.writestr("archive/data.pkl", pickle.dumps(state, 2))
+        text = f"key: {value}".ljust(weight_bytes).encode()
+        return {f"{stem}.bin": archive.getvalue(), f"{stem}.pkl": pickle.dumps(state, 4), f"{stem}.yaml": text}
+
+    def build_elf(kind: bytes) -> bytes:
+        return b"\x7fELF\x02\x01" + bytes(10) + kind + bytes(weight_bytes)
+
+    private = serialize("token", f"hf_{string.ascii_letters[:34]}") | serialize("value", "a-key-of-this-pod")
+    private["any-name"] = build_elf(b"\x04\0")
+    safe = serialize("short", "123456") | {"kernel.so": build_elf(b"\x03\0")}
+    store_update(run, private | safe)
+    publish(tmp_path)
+    assert read_results(tmp_path) == safe
+    assert read_omitted(tmp_path) == {Cause.CREDENTIAL: set(private)}
+    assert read_newest_files(run) == private | safe
+
+
+def test_listing_counts_and_names_what_the_pods_have_left_out(run: CheckpointRepository, tmp_path: Path) -> None:
+    for slot in (0, 1):
+        names = tuple(f"/work/{slot}-{number}" for number in range(MAX_NAMES))
+        omitted = Omission(Cause.LIMIT, 500, names), Omission(Cause.DATA, 7, ("/work/data",), is_expected=True)
+        store_results(run, {"/work/model": b"m", "/work/.env": b""}, slot=slot, omitted=omitted)
+    publish(tmp_path)
+    listing = read_listing(tmp_path)
+    assert listing["omittedFiles"] == 1001
+    summary = [(item["reason"], item["count"], len(item["names"]), item["isExpected"]) for item in listing["omitted"]]
+    assert summary == [
+        (Cause.LIMIT, 1000, MAX_NAMES, False),
+        (Cause.DATA, 14, 1, True),
+        (Cause.CREDENTIAL, 1, 1, False),
+    ]
+
+
+def test_results_open_with_a_damaged_or_missing_list_of_omissions(run: CheckpointRepository, tmp_path: Path) -> None:
+    store_results(run, {"/work/model": b"m"})
+    record = tmp_path / "run/mirror/1.job/0.omitted.json"
+    record.write_text('{"own": 1}')
+    assert "omitted files cannot be read" in open_newest_version(run).problems[0]
+    assert read_newest_files(run) == {"model": b"m"}
+    record.unlink()
+    assert not open_newest_version(run).problems
 
 
 def test_results_are_written_before_old_ones_are_deleted_and_never_replaced_with_nothing(
@@ -258,7 +329,8 @@ def test_later_success_replaces_only_what_was_published_even_after_interruptions
 ) -> None:
     run.files.put_file("results/notes", b"mine")
     store_update(run, {"notes": b"script", "model": b"1", "old": b"1"})
-    assert publish(tmp_path).omitted_files == ["notes"]
+    publish(tmp_path)
+    assert read_omitted(tmp_path) == {Cause.UNUSABLE_NAME: {"notes"}}
     store_update(run, {"model": b"2", "old/new": b"2"}, attempt=2)
     for writes in range(2, 8):
         remaining = iter(range(writes - 1))
@@ -283,7 +355,7 @@ def test_many_files_take_a_bounded_number_of_requests(
     reads = []
     read = DirectoryStore._read_range
     monkeypatch.setattr(DirectoryStore, "_read_range", lambda *arguments: reads.append(1) or read(*arguments))  # type: ignore[func-returns-value]
-    assert len(publish(tmp_path).omitted_files) == 236
+    assert publish(tmp_path).omitted.count_unexpected() == 236
     assert {"z/model", "z/config"} < read_results(tmp_path).keys() and len(reads) <= 2 * 3
 
 
@@ -291,7 +363,7 @@ def test_hostile_names_stay_below_the_prefix(run: CheckpointRepository, tmp_path
     victim = Path(run.files.put_file("victim", b"kept").replace("pvc://store", str(tmp_path)))
     run.files.put_file(results.RESULTS_RECORD, b'{"names": ["../victim"]}')
     store_update(run, {"a//b": b"", "\x1b": b"", RESULTS_LISTING: b"", "model": b"m"})
-    assert len(publish(tmp_path).omitted_files) == 3
+    assert publish(tmp_path).omitted.count_unexpected() == 3
     assert read_results(tmp_path) == {"model": b"m"} and victim.exists()
 
 

@@ -253,8 +253,8 @@ def _check_publication(world: World) -> Notice | None:
     if publication.omitted_files:
         return Notice(
             f"The plain results lack {format_count(publication.omitted_files, 'file')}, such as"
-            f" {publication.omitted_example}. A file is left out if it holds a credential, if its name is invalid or in"
-            " use, or above the limit of 10,000 files."
+            f" {publication.omitted_example}. A file is left out if it holds a credential or is a core dump, if its"
+            " name is invalid or in use, or above the limit of 10,000 files."
         )
     return None
 

@@ -119,7 +119,7 @@ def check_outputs(world: World, status: JobStatus) -> Detection:
         if report.attempt == status.attempt and (messages := report.list_agent_warnings(Reason.OUTPUTS_NOT_SAVED)):
             return Notice(messages[0], slot)
     if omitted := [use.omitted_results for use in world.checkpoint_uses if use.omitted_results]:
-        remedy = "If you need such files, write them to a volume, or without credentials to checkpoint.directory."
+        remedy = "If you need such files, write them to a volume or to checkpoint.directory."
         return Notice(omitted[0], remedy=remedy)
     return _check_lack_of_outputs(world, status)
 

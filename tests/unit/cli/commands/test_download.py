@@ -20,6 +20,7 @@ from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.local_files import write_files
 from ciuic_store.locations import StoredFile
 from ciuic_store.manifest import BLOCK_BYTES, list_blocks
+from ciuic_store.omissions import Cause, Omission
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.run_archive import RunArchive, RunSummary
 from ciuic_store.selection import ExportError
@@ -28,7 +29,7 @@ from deepseekjob.cluster.location import RunLocation
 from tests.support import ROOT
 from tests.support.checkpoint_files import read_tree
 from tests.support.projects import write_files as write_project
-from tests.support.stored_versions import store_checkpoint, store_update
+from tests.support.stored_versions import store_checkpoint, store_results, store_update
 from tests.unit.cli.fake_api import FakeApi, run
 
 GOLDEN = ROOT / "tests/golden"
@@ -61,6 +62,17 @@ def test_newest_files_replace_nothing_without_force(download: Download, tmp_path
     assert (tmp_path / "tiny/best").readlink() == Path("model")
     (tmp_path / "tiny/best").unlink()
     assert read_tree(tmp_path / "tiny") == {"model": b"new", "plots/empty": b""}
+
+
+def test_files_that_the_job_has_left_out_are_counted_and_named(download: Download, tmp_path: Path) -> None:
+    store = DirectoryStore(StoreConfig(bucket="", prefix="", directory=str(tmp_path / "store")))
+    repository = CheckpointRepository(store, "x/tiny", compatibility_key="", job_uid="u")
+    omitted = Omission(Cause.LIMIT, 1200, ("/work/a\x1b", "/work/b")), Omission(Cause.DATA, 1, ("/work/data",), True)
+    store_results(repository, {"/work/model": b"m"}, omitted=omitted)
+    result = download()
+    text = " ".join(result.stderr.split())
+    assert result.exit_code == 0 and "\x1b" not in text
+    assert f"/work/b and 1,198 more: {Cause.LIMIT}" in text and f"/work/data: {Cause.DATA}" in text
 
 
 def test_checkpoint_of_a_script_equals_its_export(download: Download, tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_store.credential_files import MAX_SEARCH_BYTES, may_hold_credentials, search_file
+from ciuic_store.credential_files import is_private, may_hold_credentials
 from deepseekjob.project.datasets import read_chat_template
 from deepseekjob.project.snapshot import select_files
 
@@ -27,16 +27,14 @@ def test_credentials_and_ignored_files_stay_at_home(tmp_path: Path, codec: str) 
     assert select_files(tmp_path).names == [".deepseekignore", "train.py"]
 
 
-def test_keys_in_data_and_tokens_late_in_results_are_found(tmp_path: Path, codec: str) -> None:
+def test_keys_in_data_and_secrets_in_results_are_found(tmp_path: Path, codec: str) -> None:
     file = tmp_path / "a.txt"
     file.write_text("-----BEGIN RSA PRIVATE" + " KEY-----\n", encoding=codec)
     assert may_hold_credentials(file)
-    log = "损失 1\n" * (MAX_SEARCH_BYTES // 8)
-    file.write_text(log, encoding=codec)
-    assert not search_file(file, [b"password"])
+    log = "损失 1\n" * 100
+    assert not is_private("a.txt", log.encode(codec), [b"password"])
     for secret in (TOKEN, "password"):
-        file.write_text(log + secret, encoding=codec)
-        assert search_file(file, [b"password"])
+        assert is_private("a.txt", (log + secret).encode(codec), [b"password"])
 
 
 def test_a_chat_template_has_only_its_text(tmp_path: Path, codec: str) -> None:
