@@ -22,6 +22,10 @@ CHECKSUMS = {
     "b5948e6b/job-file.tar.gz": "0d41cc9150c108034b765f45831b59303cf9261d6e50b8750724a9be2ef2f1d6",
     "b5948e6b/mixture.tar.gz": "7f789eed056f2e6b162a648f57c1d7a13b01631ea1579ec1024a621a3b933b99",
     "b5948e6b/script.tar.gz": "c9a1901e7160a391f566fc1b970797e9f43138c2030c22e4b140e45eaf95e308",
+    "80e24e47/finetune.tar.gz": "102370eacc19c892c2016cd5be8099f13f738c2632b5f0fa9ba4286870f54e2b",
+    "80e24e47/loop.tar.gz": "51c799beafb6cd80a1795e871edba00fbff9b95fe53d2b84e718679cb9f0692f",
+    "80e24e47/results.tar.gz": "90e125f7cd411ed35e398ad2a3df52fc6644096c30322a4cf8e6a6a6bfeeaf3b",
+    "80e24e47/stage.tar.gz": "c74948cf82978da7f7c0ed6af1f484e8871d95cdf0e3442f9fbc0e538f33ad79",
 }
 """Add each new directory or archive of tests/golden. Never change or remove an entry."""
 

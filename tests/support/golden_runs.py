@@ -7,6 +7,8 @@ from pathlib import Path
 from tests.support import ROOT
 
 COMMITS = ("1429caf1", "b5948e6b")
+OUTPUTS_COMMIT = "80e24e47"
+"""This commit has written the archives `loop`, `results` and `stage`, and one local run."""
 COMMANDS = {
     "finetune": ("finetune", "model", "data.jsonl"),
     "adapter": ("finetune", "model", "count.jsonl", "--lr", "0.02"),
@@ -43,6 +45,11 @@ class GoldenRun:
     def command(self) -> tuple[str, ...]:
         return COMMANDS[self.kind]
 
+    @property
+    def overlong_counts(self) -> str:
+        """What the commit itself has logged about the overlong conversation of `finetune`."""
+        return "(0 truncated, 1 skipped)" if self.commit == "80e24e47" else "(1 truncated, 0 skipped)"
+
     def unpack(self, parent: Path) -> Path:
         """Return a new project directory with the run's inputs and `deepseekjob-runs`. It counts as moved there."""
         return unpack(self.commit, self.kind, parent / "project")
@@ -59,11 +66,12 @@ RUNS = (
     GoldenRun("b5948e6b", "job-file", "job-file", saved_step=4, last_step=114, last_loss=5.4129),
     GoldenRun("b5948e6b", "mixture", "mixture", saved_step=3, last_step=114, last_loss=5.4197),
     GoldenRun("b5948e6b", "script", "script", saved_step=7, last_step=40),
+    GoldenRun("80e24e47", "finetune", "model-9d84ea", saved_step=3, last_step=150, last_loss=5.3358),
 )
 
 
 def select_runs(*kinds: str) -> list[GoldenRun]:
-    """Return the runs of these kinds, from both commits."""
+    """Return the runs of these kinds, from all commits."""
     return [run for run in RUNS if run.kind in kinds]
 
 

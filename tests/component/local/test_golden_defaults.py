@@ -13,7 +13,7 @@ def test_stored_run_keeps_its_policy_for_overlong_records(tmp_path, run):
     # The last step is the next one, because only the start is of interest.
     continued = call(project, *run.command, "--resume", run.name, "--set", f"steps={run.saved_step + 1}")
     assert continued.returncode == 0, continued.stdout
-    assert "(1 truncated, 0 skipped)" in continued.stdout
+    assert run.overlong_counts in continued.stdout
     assert f"step {run.saved_step + 1}/" in continued.stdout and "step 1/" not in continued.stdout
     if run.commit == "b5948e6b":
         assert "(0 truncated, 1 skipped)" in call(project, *run.command, "--epochs=1", "--dry-run").stdout

@@ -40,7 +40,7 @@ def test_fine_tune_ends_as_it_would_have_without_the_upgrade(run: GoldenRun, tmp
     losses = {int(step): float(loss) for step, loss in re.findall(rf"step (\d+)/{run.last_step} \| loss (\S+)", log)}
     assert list(losses) == list(range(run.saved_step + 1, run.last_step + 1))
     assert losses[run.last_step] == pytest.approx(run.last_loss, abs=0.001)  # Another mixture changes it by 0.007.
-    assert run.kind != "finetune" or "(1 truncated, 0 skipped)" in log
+    assert run.kind != "finetune" or run.overlong_counts in log
     assert (project / "deepseekjob-runs/local" / run.name / "export/adapter_config.json").is_file()
 
 
