@@ -35,16 +35,24 @@ _SECRET_NAME = re.compile(
     r"((?<!(?<![A-Z])(?:BOS|EOS|PAD|UNK)_)TOKEN|SECRET|PASSWORD|PASSWD|(API|ACCESS|SECRET|PRIVATE|WANDB)_?KEY)\Z",
     re.IGNORECASE,
 )
-_SETTING = re.compile(r"[^=]*=(|0|1|true|false)|[^=]*TOKEN=([\d.]{1,9}|[<\[].*)", re.IGNORECASE)
-"""A switch, a limit such as MAX_TOKEN=100000, or a part of a vocabulary such as STOP_TOKEN=<|im_end|>."""
+_NUMBER = r"[+-]?(?:\d{1,3}(?:[,_]\d{3}){1,6}|\d{1,20})(?:\.\d{1,24})?(?:e[+-]?\d{1,3})?(?:[mun]?s|[kmgbt%])?"
+"""A count or a measurement, with its unit. No quantity has more digits, but a key may."""
+_SETTING = re.compile(rf"[^=]*(=(|0|1|true|false)|TOKEN=([\d.]{{1,9}}|[<\[].*)|_TOKEN={_NUMBER})", re.IGNORECASE)
+"""A switch, a number such as MAX_TOKEN=100000, or a part of a vocabulary such as STOP_TOKEN=<|im_end|>."""
+_PRINTED_NUMBER = re.compile(rf"""{_NUMBER}(?=[.,;)\]}}]*(?:[^!-~]|['"]|\Z)|[,;]\w+=)""", re.IGNORECASE)
+"""A number at the end of a sentence, of a bracket or of an item in a list."""
 _SIGNATURE_NAME = re.compile(r"(.*_)?signature|sig|sign|auth_key|authorization", re.IGNORECASE)
 
 _TOKEN = re.compile("|".join(rf"{prefix}{rest}(?![A-Za-z0-9])" for _, prefix, rest in TOKEN_FORMATS), re.ASCII)
 _UNFINISHED_TOKEN = re.compile(rf"\b(?:{'|'.join(prefix for _, prefix, _ in TOKEN_FORMATS)})[\w+/-]*\Z", re.ASCII)
 _UNFINISHED_URL = re.compile(r"(?<=://)[^\s/@]*$")
-_WORD_END = re.compile(r"[A-Za-z0-9]\Z")
-_ESCAPE_END = re.compile(r"(\\[nrt]|%[0-9A-Fa-f]{2}|\[[\d;]*m)\Z")
-"""An escaped character or a terminal's color ends in a letter or digit, but is no word."""
+_INSIDE_WORD = re.compile(r"(?<=[A-Za-z0-9])[A-Za-z0-9]")
+"""Only ASCII counts, because Chinese has no spaces between its words."""
+_ESCAPE_END = re.compile(
+    r"(\\([abfnrtv]|[0-7]{1,3}|[xuU][0-9A-Fa-f]{2,8})|%(25)*[0-9A-Fa-f]{2}"
+    r"|\[[\d;]*[mK]|\x1b[\[(][\d;?]*[A-Za-z]|(?<![\w-])-[A-Za-z])\Z"
+)
+"""An escaped character, a terminal's code or an option such as `-p` ends in a letter or digit, but is no word."""
 _URL_TOKEN = re.compile(r'https?://([^\s/:@"?]+)@', re.IGNORECASE)
 _QUERY_PARAMETER = re.compile(r"(?:\?|&(?:amp;)?|\\u0026)([\w-]+)=([\w%+/=.~-]+)", re.ASCII)
 _ASSIGNMENT = re.compile(r"=(?<=[A-Z]=)")
@@ -70,11 +78,21 @@ def is_secret_variable(name: str, value: str) -> bool:
     return bool(_SECRET_NAME.search(name)) and not _SETTING.fullmatch(f"{name}={value}")
 
 
+def find_escape_start(text: str, position: int) -> int:
+    """Return where the escape sequence or short option that ends at `position` begins, or else `position`."""
+    match = _ESCAPE_END.search(text, max(position - LOOKBEHIND_CHARACTERS, 0), position)
+    return match.start() if match else position
+
+
+def is_inside_word(text: str, position: int) -> bool:
+    """Return whether the characters before and at `position` belong to the same word."""
+    return bool(_INSIDE_WORD.match(text, position)) and find_escape_start(text, position) == position
+
+
 def find_secrets(text: str) -> Iterator[Span]:
     """Yield the tokens, the values of secret variables and options, and the credentials in URLs. They may overlap."""
     for match in _TOKEN.finditer(text):
-        before = text[max(match.start() - LOOKBEHIND_CHARACTERS, 0) : match.start()]
-        if not _WORD_END.search(before) or _ESCAPE_END.search(before):  # `task-` also ends in `sk-`.
+        if not is_inside_word(text, match.start()):  # `task-` also ends in `sk-`.
             yield Span(*match.span(match.lastindex or 0), match.span())
     if "://" in text:
         for match in (*URL_PASSWORD.finditer(text), *_URL_TOKEN.finditer(text)):
@@ -83,10 +101,16 @@ def find_secrets(text: str) -> Iterator[Span]:
         yield from (Span(*match.span(1), match.span()) for match in _BEARER.finditer(text))
     if "--" in text:
         for match in _OPTION.finditer(text):
-            if is_secret_variable(match[1].replace("-", "_"), match[2]):
+            name = match[1].replace("-", "_")
+            if is_secret_variable(name, match[2]) and not _is_quantity(name, text, match.start(2)):
                 yield Span(*match.span(2), match.span())
     if "=" in text:
         yield from _find_named_values(text)
+
+
+def _is_quantity(name: str, text: str, position: int) -> bool:
+    """Return whether a name such as TIME_PER_TOKEN has a number as its value, which begins at `position`."""
+    return name.upper().endswith("_TOKEN") and bool(_PRINTED_NUMBER.match(text, position))
 
 
 def _find_named_values(text: str) -> Iterator[Span]:
@@ -99,7 +123,9 @@ def _find_named_values(text: str) -> Iterator[Span]:
         position = sign.end()
         name_start = max(sign.start() - LOOKBEHIND_CHARACTERS, 0)
         name = text[name_start : sign.start()].rpartition("=")[2]
-        if _SECRET_NAME.search(name) and (assigned := _ASSIGNED_VALUE.match(text, position)):
+        if not _SECRET_NAME.search(name) or _is_quantity(name, text, position):
+            continue
+        if assigned := _ASSIGNED_VALUE.match(text, position):
             position = assigned.end()
             if is_secret_variable(name, assigned["value"]):
                 yield Span(*assigned.span("value"), (name_start, position))

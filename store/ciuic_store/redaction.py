@@ -7,6 +7,7 @@ thread-safe. Always redact text before truncating it, because a part of a secret
 import dataclasses
 import json
 import os
+import re
 import threading
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -17,7 +18,7 @@ from urllib.parse import quote, quote_plus, unquote
 import msgspec
 
 from ciuic_api import secret_formats
-from ciuic_api.secret_formats import URL_PASSWORD, Span, is_secret_variable
+from ciuic_api.secret_formats import URL_PASSWORD, Span, find_escape_start, is_inside_word, is_secret_variable
 from ciuic_api.wire.agent_config import REDACT_ENV_PREFIX, STORE_KEYS
 from ciuic_api.wire.messages import Report
 
@@ -28,6 +29,8 @@ MIN_ACCESS_KEY_ID_CHARACTERS = 16
 MIN_FILE_CHARACTERS = 16
 """Shorter files of a mounted Secret are not masked. They hold settings, such as a user name or a region."""
 MAX_WORD_CHARACTERS = 11
+MIN_UNIQUE_CHARACTERS = 16
+"""A value of this length is in no other word by chance. It may follow one, as in the URL path `/botTOKEN`."""
 REPORT_TEXT_FIELDS = frozenset(
     {
         "obstacle",
@@ -64,7 +67,11 @@ MIN_PREFIX_CHARACTERS = 3
 MAX_STORE_KEYS = 32
 """Temporary keys change every half hour for months. Only the newest are masked, because older ones have expired."""
 
+_INSIDE_DECIMAL = re.compile(r"(?<=\d\.)\d|(?<=\d)\.\d")
+
 _secrets: set[str] = set()
+_guesses: set[str] = set()
+"""The short secrets that only the name of a variable suggests. They are not masked inside a longer word or number."""
 _store_keys: dict[tuple[str, str, str | None], set[str]] = {}
 """The forms of each set of store credentials, oldest first."""
 _store_keys_lock = threading.RLock()
@@ -72,7 +79,9 @@ _store_keys_lock = threading.RLock()
 
 def register_secret(value: str) -> None:
     """Mask `value` from now on, including its URL-encoded, JSON-escaped and `repr` forms."""
-    _secrets.update(_list_forms(value))
+    forms = _list_forms(value)
+    _secrets.update(forms)
+    _guesses.difference_update(forms)
 
 
 def register_store_keys(access_key_id: str, secret_key: str, token: str | None) -> None:
@@ -85,6 +94,7 @@ def register_store_keys(access_key_id: str, secret_key: str, token: str | None) 
             if len(access_key_id) >= MIN_ACCESS_KEY_ID_CHARACTERS:
                 forms |= _list_forms(access_key_id)
         _store_keys[keys] = forms
+        _guesses.difference_update(forms)
         if len(_store_keys) > MAX_STORE_KEYS:
             del _store_keys[next(iter(_store_keys))]
 
@@ -110,9 +120,12 @@ def register_environment(environ: Mapping[str, str]) -> None:
     for name, value in environ.items():
         if name.endswith("AWS_ACCESS_KEY_ID") and len(value.strip()) < MIN_ACCESS_KEY_ID_CHARACTERS:
             continue
-        is_declared = name in STORE_KEYS or name.startswith(REDACT_ENV_PREFIX)
-        if is_declared or (is_secret_variable(name, value) and not _is_ordinary_text(name, value)):
+        if name in STORE_KEYS or name.startswith(REDACT_ENV_PREFIX):
             register_secret(value)
+        elif is_secret_variable(name, value) and not _is_ordinary_text(name, value):
+            forms = _list_forms(value)
+            _guesses.update(form for form in forms - list_secrets() if len(form) < MIN_UNIQUE_CHARACTERS)
+            _secrets.update(forms)
 
 
 def _is_ordinary_text(name: str, value: str) -> bool:
@@ -147,7 +160,7 @@ def redact_unfinished(text: str) -> str:
     end = secret_formats.find_unfinished_secret(text)
     for secret in list_secrets():
         start = text.find(secret[:MIN_PREFIX_CHARACTERS], max(len(text) - len(secret), 0))
-        while start >= 0 and not secret.startswith(text[start:]):
+        while start >= 0 and (not secret.startswith(text[start:]) or _is_coincidence(secret, text, start)):
             start = text.find(secret[:MIN_PREFIX_CHARACTERS], start + 1)
         if start >= 0:
             end = min(end, start)
@@ -202,6 +215,13 @@ def list_secrets() -> set[str]:
         return _secrets.union(*_store_keys.values())
 
 
+def _is_coincidence(secret: str, text: str, *edges: int) -> bool:
+    """Return whether a secret is only guessed, and a word or number of the text continues across one of its edges."""
+    if secret not in _guesses:
+        return False
+    return any(is_inside_word(text, edge) or (secret.isdigit() and _INSIDE_DECIMAL.match(text, edge)) for edge in edges)
+
+
 def _find_secrets(text: str) -> Iterator[Span]:
     """Yield the ranges to mask. They are unordered and may overlap."""
     for secret in list_secrets():
@@ -209,6 +229,7 @@ def _find_secrets(text: str) -> Iterator[Span]:
             start = text.find(secret)
             while start >= 0:
                 end = start + len(secret)
-                yield Span(start, end, (start, end))
+                if not _is_coincidence(secret, text, start, end):
+                    yield Span(start, end, (find_escape_start(text, start), end))
                 start = text.find(secret, start + 1)
     yield from secret_formats.find_secrets(text)

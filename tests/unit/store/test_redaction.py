@@ -23,6 +23,7 @@ TOKEN = f"hf_{string.ascii_letters[:34]}"
 @pytest.fixture(autouse=True)
 def no_registered_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redaction, "_secrets", set())
+    monkeypatch.setattr(redaction, "_guesses", set())
     monkeypatch.setattr(redaction, "_store_keys", {})
 
 
@@ -77,6 +78,12 @@ def test_secrets_and_url_credentials_are_masked(secrets: list[str], text: str, e
         ("Command '['false', '--db_password', '{}']' returned", "0123abcd"),
         ("+ curl -H 'Authorization: Bearer {}' https://host", "abcd.0123abcd-efgh"),
         ("OPTIONS=--env=TRACKER_API_KEY={} python", "0123abcd"),
+        ("TIME_PER_TOKEN=0.0123456789,HUB_TOKEN={}", "0123abcd"),
+        ("BOT_TOKEN={}", "1234567890:abcd"),
+        ("DNS_TOKEN={}", "12345,0123abcd"),
+        ("API_TOKEN={}", "0123456789" * 3),
+        ("DB_PASSWORD={}", "2000000000"),
+        ("login --token {}", "2000000000"),
     ],
 )
 def test_secrets_are_recognized_by_their_form(template: str, secret: str) -> None:
@@ -90,6 +97,9 @@ def test_secrets_are_recognized_by_their_form(template: str, secret: str) -> Non
         "HF_TOKEN_PATH=tokens/huggingface EOS_TOKEN=endoftext STOP_TOKEN=<|im_end|> MAX_TOKEN=100000",
         'HF_TOKEN=$HF_TOKEN API_KEY="$OTHER_KEY" SSH_PRIVATE_KEY=/etc/keys/private',
         "usage: [--hf-token HF_TOKEN] --eos-token endoftext2; pass --api-key explicitly, or --token --fp16-full",
+        "TIME_PER_TOKEN=0.0123456789 --num_token 2000000000 --max-token=2_000_000_000 MAX_TOKEN='2000000000'",
+        "(LOSS_PER_TOKEN=-2.3456789e-05), TIME_PER_TOKEN=12.3456789ms,NUM_TOKEN=2,000,000,000. --num_token 2000000000;",
+        "速度TIME_PER_TOKEN=0.0123456789。正常",
         "from_pretrained(name, token=args.hub_token)",
         f"task-{'0123abcd' * 4} hf_hub_download",
         "https://host/a?max_tokens=100000&design=modern&X-Amz-SignedHeaders=host",
@@ -106,12 +116,61 @@ def test_variables_that_are_named_like_secrets_are_masked(tmp_path: Path) -> Non
         "EOS_TOKEN": "end-of-text",
         "STOP_TOKEN": "<|im_end|>",
         "MAX_TOKEN": "100000",
+        "NUM_TOKEN": "2000000000",
         "MINIO_ACCESS_KEY": "deepseek",
         "SSH_PRIVATE_KEY": str(tmp_path),
     }
     redaction.register_environment(secrets | settings)
     assert {redact(value) for value in secrets.values()} == {"***"}
     assert [redact(value) for value in settings.values()] == list(settings.values())
+
+
+GUESSES = {"DB_PASSWORD": "123456", "PGPASSWORD": "postgres"}
+
+
+@pytest.mark.parametrize(
+    "text", ["step 1234567 loss 0.9123456", "loss 0.123456 of 123456.5", "commit a123456f", "postgresql", "loss 0.9123"]
+)
+def test_guessed_value_is_not_masked_inside_a_word_or_number(text: str) -> None:
+    redaction.register_environment(GUESSES)
+    assert redact(text) == redaction.redact_unfinished(text) == text
+    assert redaction.list_secrets() == set(GUESSES.values())
+
+
+@pytest.mark.parametrize("secret", GUESSES.values())
+@pytest.mark.parametrize(
+    "template",
+    [
+        *("{}", "it is {}.", "db_{}_1", "密码是{}请保密", "mysql -p{} db", "a%3D{}%26b", "a%253D{}"),
+        *(r"b'a\n{}\n'", r"\u662f{}\u8bf7", r"\xaf{}", r"\000{}", "\x1b[1;31m{}\x1b[0m", "\x1b[2K{}"),
+    ],
+)
+def test_guessed_value_is_masked_as_a_whole_word(template: str, secret: str) -> None:
+    redaction.register_environment(GUESSES)
+    line = template.format(secret)
+    assert redact(line) == template.format("***")
+    for end in range(len(line) + 1):
+        assert secret[:3] not in redaction.redact_unfinished(line[:end])
+        assert secret.encode() not in b"".join(map(redact_bytes, redaction.split_outside_secrets(line.encode(), end)))
+
+
+def test_long_guessed_value_is_masked_after_a_word() -> None:
+    redaction.register_environment({"BOT_TOKEN": "123456:abcdefghij"})
+    assert redact("/bot123456:abcdefghij/send") == "/bot***/send"
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(
+    "declare",
+    [
+        lambda: redaction.register_environment({"CIUIC_REDACT_0_PIN": "123456"}),
+        lambda: redaction.register_store_keys("user", "123456", None),
+    ],
+)
+def test_declared_value_is_masked_everywhere_although_it_is_also_guessed(declare, order: int) -> None:
+    for register in [declare, lambda: redaction.register_environment(GUESSES)][::order]:
+        register()
+    assert redact("01234567") == "0***7"
 
 
 def test_mounted_files_of_one_long_line_are_masked(tmp_path: Path) -> None:
