@@ -79,6 +79,8 @@ class Entry:
     """Whether agents raise this warning in their reports. It then needs no detector in the operator."""
 
 
+RESUME_SETTING = 'checkpoint.resumeArgs: [--resume, "$(CIUIC_RESUME_FROM)"]'
+
 _DESCRIBE = f"kubectl {{n}} describe pods -l {LABEL_JOB}={{job}}"
 _PODS = f"kubectl {{n}} get pods -l {LABEL_JOB}={{job}} -o wide"
 _EVENTS = "kubectl {n} describe dsj {job}"
@@ -860,7 +862,11 @@ class Reason(enum.StrEnum):
         Severity.WARNING,
         Text("The script may not have continued from its checkpoint.", "无法确认脚本已从检查点继续训练。"),
         effect=Text("Training continues.", "训练继续。"),
-        remedy=Text("Check in the script's log that it has loaded the checkpoint.", "请在脚本日志中确认已加载检查点。"),
+        remedy=Text(
+            "Check in the script's log that it has loaded the checkpoint. If it has started over, pass its option to"
+            f" resume, as in `{RESUME_SETTING}`.",
+            f"请在脚本日志中确认已加载检查点。如果脚本从头开始训练，请传入它的续训选项，例如 `{RESUME_SETTING}`。",
+        ),
         command=_ALL_LOGS,
         alert=Alerting.ONCE,
     )
@@ -898,8 +904,8 @@ class Reason(enum.StrEnum):
             "检查点会保留。训练继续，除非各 rank 的步数不一致。",
         ),
         remedy=Text(
-            "Make the script load the restored checkpoint, for example with checkpoint.resumeArgs.",
-            "请让脚本加载已恢复的检查点，例如设置 checkpoint.resumeArgs。",
+            f"Make the script load the restored checkpoint, for example with `{RESUME_SETTING}`.",
+            f"请让脚本加载已恢复的检查点，例如设置 `{RESUME_SETTING}`。",
         ),
         command=_ALL_LOGS,
         alert=Alerting.ONCE,

@@ -124,7 +124,8 @@ class Checkpoint(Schema):
     ] = None
     """The directory in which a `command` saves its checkpoints, on each pod's own disk or on a shared volume. What the
     job writes there is mirrored to `path`, and a new pod gets it back before the command starts. Any layout works.
-    Defaults to the directory that a supported training framework saves to."""
+    Defaults to the directory that a supported training framework saves to, or else to the output directory of a plain
+    PyTorch loop on the pod's own disk."""
     pattern: _PathPattern | None = None
     """The files or directories in `directory` that are checkpoints: a glob pattern for a name, such as `last.pt`, or
     for a relative path, such as `*/step-*`. Other files then never make a checkpoint. The match that was written last
@@ -150,8 +151,10 @@ class Checkpoint(Schema):
         tuple[Annotated[str, Field(max_length=4096)], ...] | None, Field(min_length=1, max_length=64)
     ] = None
     """Arguments that are appended to the command only when a checkpoint was restored, such as
-    `["--resume", "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. Both need a supported framework,
-    `pattern` or `completionMarker`. A script given to `sh -c` receives them as `"$@"`."""
+    `["--resume", "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. For a plain PyTorch loop, the path is
+    the newest file with the model and the optimizer, or else the newest with the model. A loop that saves a file for
+    each rank, on a volume, on one machine or without PyTorch needs `pattern` or `completionMarker`. A script given to
+    `sh -c` receives the arguments as `"$@"`."""
     automatic_resume: AutomaticResume = AutomaticResume.ENABLED
     """Whether a supported framework is made to load the restored checkpoint. With ExactOnly, a save that is known to
     lose the data position or other state is not taken as a checkpoint. With Disabled, checkpoints are still uploaded

@@ -490,7 +490,7 @@ class ScriptCheckpoint(Message, frozen=True, kw_only=True):
     """A checkpoint in a script's directory, as the script would be told about it after a restart."""
 
     path: Text
-    """This is empty unless the save was declared."""
+    """The declared save, or the file that a plain loop can resume from. It is empty if neither is known."""
     has_resume_args: bool = True
     """Whether `checkpoint.resumeArgs` apply to it."""
     step: Int64 | None = None

@@ -1619,7 +1619,7 @@ spec:
                     description: The directory in which a `command` saves its checkpoints, on each pod's own disk or on a
                       shared volume. What the job writes there is mirrored to `path`, and a new pod gets it back before the
                       command starts. Any layout works. Defaults to the directory that a supported training framework saves
-                      to.
+                      to, or else to the output directory of a plain PyTorch loop on the pod's own disk.
                     maxLength: 1024
                     x-kubernetes-validations:
                     - message: checkpoint.directory must be an absolute path other than /; for example, use /output
@@ -1667,8 +1667,10 @@ spec:
                   resumeArgs:
                     type: array
                     description: Arguments that are appended to the command only when a checkpoint was restored, such as `["--resume",
-                      "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. Both need a supported framework, `pattern`
-                      or `completionMarker`. A script given to `sh -c` receives them as `"$@"`.
+                      "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. For a plain PyTorch loop, the path is
+                      the newest file with the model and the optimizer, or else the newest with the model. A loop that saves
+                      a file for each rank, on a volume, on one machine or without PyTorch needs `pattern` or `completionMarker`.
+                      A script given to `sh -c` receives the arguments as `"$@"`.
                     minItems: 1
                     maxItems: 64
                     x-kubernetes-list-type: atomic

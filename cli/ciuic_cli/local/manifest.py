@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from itertools import dropwhile
 from pathlib import Path
 
+from ciuic.protocol.variables import RESUME_ENV
 from ciuic.system import procfs
 from ciuic_agent.health.gpu_selection import list_visible_gpus
 from ciuic_api import names
@@ -33,7 +34,7 @@ from deepseekjob.errors import ClientError
 from deepseekjob.manifests.rules import find_rule_errors
 from deepseekjob.manifests.validation import parse_spec, read_submission, validate_job
 from deepseekjob.notices import report_hint
-from deepseekjob.project.command import interpret_command, suggest_checkpoint_pattern
+from deepseekjob.project.command import interpret_command
 from deepseekjob.project.datasets import find_base_directory, is_local_model, list_training_files, read_chat_template
 from deepseekjob.project.manifest import apply_settings, build_project_job, generate_name
 from deepseekjob.project.values import check_values, find_package_option
@@ -116,7 +117,7 @@ def build_local_job(task: Task, root: Path) -> LocalJob:
     _choose_store(spec, job["metadata"]["name"], store_directory, root)
     if spec["checkpoint"].get("resumeArgs"):
         check_script_takes_arguments(get_command(spec))
-    suggest_checkpoint_pattern(spec)
+    _suggest_checkpoint_pattern(spec)
     is_named = bool(task.name or task.resume or task.file)
     arguments = tuple(sys.argv[2:]) if sys.argv[1:2] == ["run"] and not task.secrets else ()
     return LocalJob(job, environ, is_attached, is_named, is_resume_forced=task.resume is not None, arguments=arguments)
@@ -131,6 +132,24 @@ def _validate(job: Json, *, has_file: bool) -> None:
         errors = find_rule_errors(parse_spec(job))
     if errors:
         raise ClientError("\n".join(errors))
+
+
+def _suggest_checkpoint_pattern(spec: Json) -> None:
+    """Say when the path of a checkpoint may stay empty. Unlike a pod, a machine finds no path for a plain loop.
+
+    Only the running job shows whether an adapter declares the saves.
+    """
+    checkpoint = spec.get("checkpoint") or {}
+    if checkpoint.get("pattern") or checkpoint.get("completionMarker"):
+        return
+    if RESUME_ENV in str([spec.get("command"), spec.get("args"), checkpoint.get("resumeArgs")]):
+        options = "--checkpoint-pattern"
+        if not checkpoint.get("directory"):
+            options = f"--checkpoint-directory and {options}"
+        report_hint(
+            f"{RESUME_ENV} stays empty unless a supported framework makes the saves, or each one has a .complete file."
+            f" For other saves, such as those of torch.save, add {options} with their names, such as 'step-*.pt'."
+        )
 
 
 def check_script_takes_arguments(command: Sequence[str]) -> None:

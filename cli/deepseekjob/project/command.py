@@ -16,7 +16,6 @@ from dataclasses import replace
 from itertools import pairwise, takewhile
 from pathlib import Path, PurePosixPath
 
-from ciuic.protocol.variables import RESUME_ENV
 from ciuic_api.launchers import LAUNCHERS, SHELLS
 from ciuic_api.names import WORKSPACE_PATH
 from ciuic_api.spec.pod.template import build_effective_template
@@ -24,7 +23,7 @@ from ciuic_api.spec.pod.validation import find_trainer_container
 from deepseekjob.cluster.job_summary import get_command
 from deepseekjob.cluster.kube import Json
 from deepseekjob.errors import ClientError
-from deepseekjob.notices import report_hint, report_warning
+from deepseekjob.notices import report_warning
 
 from .snapshot import IGNORE_FILE, ProjectFiles, resolve_pod_path
 from .task import Task
@@ -248,21 +247,3 @@ def suggest_upload(root: Path, spec: Json) -> None:
     for word in get_command(spec):
         if word.endswith((".py", ".sh")) and not Path(word).is_absolute() and _is_file(root / word):
             report_warning(f"{word} is not uploaded, so the image must have it; to upload it, put the command after --")
-
-
-def suggest_checkpoint_pattern(spec: Json) -> None:
-    """Say when the path of a checkpoint may stay empty.
-
-    Only the running job shows whether an adapter declares the saves.
-    """
-    checkpoint = spec.get("checkpoint") or {}
-    if checkpoint.get("pattern") or checkpoint.get("completionMarker"):
-        return
-    if RESUME_ENV in str([spec.get("command"), spec.get("args"), checkpoint.get("resumeArgs")]):
-        options = "--checkpoint-pattern"
-        if not checkpoint.get("directory"):
-            options = f"--checkpoint-directory and {options}"
-        report_hint(
-            f"{RESUME_ENV} stays empty unless a supported framework makes the saves, or each one has a .complete file."
-            f" For other saves, such as those of torch.save, add {options} with their names, such as 'step-*.pt'."
-        )

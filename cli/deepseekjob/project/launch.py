@@ -39,7 +39,6 @@ from .command import (
     check_command,
     interpret_command,
     relocate_paths,
-    suggest_checkpoint_pattern,
     suggest_upload,
     warn_about_missing_arguments,
 )
@@ -172,7 +171,6 @@ def _plan_project(cluster: Cluster, task: Task, job_file: Submission, snapshot: 
     report_local_checkpoints(files, spec)
     report_omissions(files)
     warn_about_missing_arguments(spec, files)
-    suggest_checkpoint_pattern(spec)
     return JobPlan(
         cluster=cluster,
         job=job,
@@ -206,7 +204,6 @@ def _plan_file(cluster: Cluster, task: Task, given: Json) -> JobPlan:
     if job != given:
         validate_job(job, "the job")
     suggest_upload(Path(task.directory), job["spec"])
-    suggest_checkpoint_pattern(job["spec"])
     return JobPlan(
         cluster=cluster,
         job=job,

@@ -458,6 +458,16 @@ def test_frozen_field_cannot_be_added(server: ApiServer, namespace: str) -> None
     assert "checkpoint.run cannot be changed" in response.error
 
 
+@pytest.mark.parametrize("checkpoint", [None, {"path": "s3://ckpt/tests"}], ids=["store of a class", "own store"])
+def test_resume_args_alone_can_be_added_after_a_checkpoint(
+    server: ApiServer, namespace: str, checkpoint: Json | None
+) -> None:
+    stored = server.write("POST", get_jobs_path(namespace), script(checkpoint=checkpoint))
+    _set_status(server, stored, state="Running", checkpoints=CHECKPOINTS)
+    change = {"spec": {"checkpoint": {"resumeArgs": ["--resume", "$(CIUIC_RESUME_FROM)"]}}}
+    assert not server.send("PATCH", _get_path(stored), change).error
+
+
 def test_training_cannot_be_replaced_by_command(server: ApiServer, existing: Json) -> None:
     response = _edit(server, existing, ("training", None), ("checkpoint", None), ("command", ["python", "x.py"]))
     assert "training cannot be added or removed; delete the job and apply another" in response.error

@@ -25,7 +25,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from ciuic.protocol.records import Finding, StateVerdict
-from ciuic_api.reasons import Reason
+from ciuic_api.reasons import RESUME_SETTING, Reason
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.problems import REMEDY_MAX
 from ciuic_api.status.resume import CAUSE_MAX, CONTINUED, HISTORY_CAUSE_MAX, ResumeOutcome, ResumeResult, ResumeStatus
@@ -47,6 +47,7 @@ from .selection import CheckpointSelection
 
 SETTLE_SECONDS = 10.0
 """Once the script has continued in one pod, the others get this long to report their evidence."""
+SHOWN_PATH_CHARACTERS = 256
 KNOWN_DEFECT = "KnownDefect"
 OTHER_BATCH = "OtherBatch"
 """The findings of the warning ResumeInexact."""
@@ -131,7 +132,8 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
     if unloaded:
         return doubt(f"Rank {min(unloaded)} was not seen to load checkpoint {checkpoint.step}.", every_rank)
     if not has_step_proof:
-        if all(pod.was_read is False for pod in evidence):
+        # Only a pod that has saved can show that it has not read, and often that is only pod 0.
+        if len(unread) == len(evidence) and any(pod.was_read is False for pod in evidence):
             return doubt(f"The script has continued without being seen to read checkpoint {checkpoint.step}.", remedy)
         if step == 0:
             return doubt(f"Checkpoint {checkpoint.step} was restored, but the script counts its steps from 0.", remedy)
@@ -190,16 +192,22 @@ def _get_saved_step(evidence: Sequence[ResumeEvidence]) -> int | None:
 
 
 def _describe_remedy(world: World) -> str:
-    job = world.job
-    if job.spec.checkpoint is not None and job.spec.checkpoint.resume_args:
+    """Say how to make a script load its checkpoint, if it has started over."""
+    settings = world.job.spec.checkpoint
+    if settings is not None and settings.resume_args:
         return "Check that checkpoint.resumeArgs make the script load its newest checkpoint."
     if world.is_attended:
         return "Pass the script's option to resume in checkpoint.resumeArgs."
+    remedy = f"Pass the script's option to resume, as in `{RESUME_SETTING}`."
+    path = next((use.newest.path for use in world.checkpoint_uses if use.newest and use.newest.path), "")
+    if path:
+        shown = path if len(path) <= SHOWN_PATH_CHARACTERS else f"...{path[-SHOWN_PATH_CHARACTERS:]}"
+        return f"{remedy} A restart then passes the newest save, such as {shown}."
+    if settings is not None and settings.directory:
+        return f"{remedy} For these saves, that variable also needs checkpoint.pattern."
     return (
-        'Pass the script\'s resume option in checkpoint.resumeArgs, such as ["--resume", "$(CIUIC_RESUME_FROM)"], or'
-        " make"
-        " it load the path in the environment variable CIUIC_RESUME_FROM. Without a supported framework, that variable"
-        " needs checkpoint.pattern."
+        f"{remedy} For these saves, that variable also needs checkpoint.pattern and checkpoint.directory. Only a new"
+        " job can set the directory."
     )
 
 
@@ -266,14 +274,14 @@ def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
     if failure is None and not findings:
         failure = find_earlier_start(evidence, remedy)
     if failure is not None:
-        return _apply(resume, failure)
+        return _apply(resume, _keep_remedy(resume, failure))
     if not evidence or resume.outcome is ResumeOutcome.FAILED:
         return resume
     is_complete = len(evidence) == world.job.nodes and not world.stale_agents
     continued = [pod.has_continued for pod in evidence]
     if not is_complete or not (any(continued) or world.has_attempt_stepped):
         return resume
-    judgment = judge_continued(evidence, findings, remedy)
+    judgment = _keep_remedy(resume, judge_continued(evidence, findings, remedy))
     if advice := advise_continuation(world, resume):
         judgment = judgment._replace(remedy=advice)
     if any(continued) and resume.continued_time is None:
@@ -282,6 +290,13 @@ def _assess_script(world: World, resume: ResumeStatus) -> ResumeStatus:
     if not is_settled:
         return resume
     return _apply(resume, judgment)
+
+
+def _keep_remedy(resume: ResumeStatus, judgment: Judgment) -> Judgment:
+    """Keep the first remedy for a cause. It may name the newest save, and each change of a warning emits an event."""
+    if resume.remedy and judgment.remedy and resume.cause == judgment.cause:
+        return judgment._replace(remedy=resume.remedy)
+    return judgment
 
 
 def _apply(resume: ResumeStatus, judgment: Judgment) -> ResumeStatus:

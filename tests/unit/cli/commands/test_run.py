@@ -221,11 +221,11 @@ def test_value_in_place_of_a_name_is_not_repeated(project: Project, argument: st
 @pytest.mark.parametrize(
     "command", ["--resume-args '$(CIUIC_RESUME_FROM)' -- python train.py", "-- python train.py '$(CIUIC_RESUME_FROM)'"]
 )
-def test_path_of_the_restored_checkpoint_needs_a_pattern(project: Project, command: str) -> None:
+def test_path_of_the_restored_checkpoint_needs_no_pattern(project: Project, command: str) -> None:
     directory = "--checkpoint-directory out"
     pattern = "--checkpoint-pattern 'step-*'"
-    assert "stays empty" in project.run(f"--dry-run {directory} {command}").stderr
-    assert "stays empty" not in project.run(f"--dry-run {directory} {pattern} {command}").stderr
+    result = project.run(f"--dry-run {command}")
+    assert result.exit_code == 0 and "--checkpoint-pattern" not in result.stderr
     assert project.plan(f"{directory} {pattern} {command}")["spec"]["checkpoint"]["pattern"] == "step-*"
     assert "add --checkpoint-directory" in str(project.run(f"--dry-run {pattern} {command}").exception)
 

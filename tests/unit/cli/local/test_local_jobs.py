@@ -55,6 +55,14 @@ def test_job_that_cannot_run_here_is_refused_with_a_remedy(spec: Json, remedy: s
         build(SCRIPT | spec)
 
 
+def test_path_of_the_restored_checkpoint_needs_a_pattern(hints: list[str]) -> None:
+    checkpoint = {"directory": "/out", "resumeArgs": ["--resume", "$(CIUIC_RESUME_FROM)"]}
+    build(SCRIPT | {"checkpoint": checkpoint | {"pattern": "*.pt"}})
+    assert "stays empty" not in str(hints)
+    build(SCRIPT | {"checkpoint": checkpoint})
+    assert "stays empty" in str(hints)
+
+
 def test_only_a_job_file_needs_the_cel_library(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cel_expr_python", None)
     manifest.build_local_job(Task(command=["python", "train.py"]), Path("runs").absolute())

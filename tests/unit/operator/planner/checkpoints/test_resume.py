@@ -1,14 +1,15 @@
 """Follows a script through a crash and its restart, and checks what the job claims about its resume and its step."""
 
 import pytest
+import yaml
 from msgspec import structs
 
 from ciuic.protocol.records import Finding, StateVerdict
-from ciuic_api.reasons import Reason
+from ciuic_api.reasons import RESUME_SETTING, Reason
 from ciuic_api.spec.alerts import AlertKind
 from ciuic_api.status.job import State
-from ciuic_api.status.resume import CONTINUED, ResumeOutcome, ResumeStatus
-from ciuic_api.wire.messages import CheckpointUse
+from ciuic_api.status.resume import CONTINUED, RestartPreview, ResumeOutcome, ResumeStatus
+from ciuic_api.wire.messages import CheckpointUse, ScriptCheckpoint
 from ciuic_operator import planner
 from ciuic_operator.outputs.alerts.render import render_alert
 from tests.support.builders import (
@@ -49,6 +50,8 @@ VERDICTS: dict[str, tuple[Fields, Fields, ResumeOutcome, str | None]] = {
     ),
     "different steps": (at_step(80, 0), at_step(90, 1), ResumeOutcome.FAILED, "rank 1 at step 90"),
     "no read": (UNREAD, UNREAD, ResumeOutcome.UNVERIFIED, "resumeArgs"),
+    "no read in the pod that saves": (UNREAD, {}, ResumeOutcome.UNVERIFIED, "resumeArgs"),
+    "one pod reads": (READ, UNREAD, ResumeOutcome.UNVERIFIED, "No process in pod 1"),
     "reads unknown": ({}, {}, ResumeOutcome.UNVERIFIED, None),
     "one rank loads": (READ, READ | {"unloaded_ranks": (1,)}, ResumeOutcome.UNVERIFIED, "Rank 1"),
     "inferred step": (READ | {"first_steps": {0: 0}}, READ, ResumeOutcome.UNVERIFIED, "from 0"),
@@ -76,6 +79,50 @@ def test_evidence_decides_the_outcome(name: str) -> None:
         assert after.state is State.RUNNING and not after.warnings
     lost_steps = 95 if name == "lower step" else None
     assert after.failure_history[0].lost_steps == (15 if outcome in CONTINUED else lost_steps)
+
+
+NO_DIRECTORY: Fields = {"checkpoint": {}}
+
+
+def newest(path: str) -> Fields:
+    return {"newest": ScriptCheckpoint(path=path, step=80)}
+
+
+@pytest.mark.parametrize("pods", [(UNREAD, {}), (at_step(0, 0), at_step(0, 1))], ids=["unverified", "failed"])
+@pytest.mark.parametrize("directory", ["/out", "/deep" * 100], ids=["short", "long"])
+def test_loop_that_starts_over_is_shown_the_setting_and_its_file(pods: tuple[Fields, Fields], directory: str) -> None:
+    script = Script(spec=NO_DIRECTORY).restart()
+    script.report(1, *pods, use=newest(f"{directory}/epoch-8.pt"))
+    (warning,) = script.status.warnings
+    assert warning.remedy and warning.remedy.endswith("/epoch-8.pt.") and "pattern" not in warning.remedy
+    (alert,) = (alert for alert in script.alerts if alert.kind == warning.reason)
+    for language in ("en", "zh"):
+        _, text = render_alert(alert, language).remedy
+        assert RESUME_SETTING in text.partition("A restart")[0] and "epoch-8.pt" in text
+
+    script.report(2, *pods, use=newest(f"{directory}/epoch-1.pt"))
+    assert [later.remedy for later in script.status.warnings] == [warning.remedy]
+
+
+@pytest.mark.parametrize(("spec", "needed"), [({}, "checkpoint.pattern."), (NO_DIRECTORY, "can set the directory.")])
+def test_saves_without_a_path_also_need_a_pattern(spec: Fields, needed: str) -> None:
+    script = Script(spec=spec).restart()
+    script.report(1, UNREAD, UNREAD, use=newest(""))
+    (warning,) = script.status.warnings
+    assert warning.remedy and RESUME_SETTING in warning.remedy and warning.remedy.endswith(needed)
+
+
+def test_restart_passes_the_file_of_a_loop_only_with_the_advised_setting() -> None:
+    script = Script(spec=NO_DIRECTORY)
+    script.report(90, use=newest("/out/last.pt"))
+    assert script.status.on_restart == RestartPreview(command="python train.py", path="/out/last.pt")
+
+    (arguments,) = yaml.safe_load(RESUME_SETTING).values()
+    script = Script(spec={"checkpoint": {"resumeArgs": arguments}})
+    script.report(90, use=newest("/out/last.pt"))
+    assert script.status.on_restart.command == "python train.py --resume /out/last.pt"
+    script.restart().report(1, UNREAD, UNREAD, use=newest("/out/last.pt"))
+    assert "Check that checkpoint.resumeArgs" in get_warning_text(script.status, "ResumeUnverified")
 
 
 def test_all_views_add_counted_steps_to_the_checkpoint() -> None:
