@@ -41,6 +41,7 @@ from ciuic_api.wire import messages
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import Attempt
 from ciuic_store import datasets, manifest
+from ciuic_store.omissions import StoredOmissions
 from ciuic_store.parts import CheckpointPart
 from ciuic_store.pins import Pin
 from ciuic_store.results import ResultsRecord
@@ -70,12 +71,15 @@ STRUCTS: dict[str, Any] = {
     "store.archive": RunSummary,
     "store.dataset": datasets.Manifest,
     "store.results": ResultsRecord,
+    "store.omissions": StoredOmissions,
     "disk.journal": Journal,
     "tokens.manifest": dataset.Manifest,
     "trainer.process": ProcessRecord,
     "trainer.fork": fork_points.Request,
     **{f"trainer.message.{kind.__name__}": kind for kind in get_args(RankMessage)},
 }
+UNSHARED_PREFIX = "trainer.process.checkpoints.save."
+"""Only the startup hook reports a script's saves, and each agent brings its own hook."""
 STRICT_PREFIXES = tuple(
     f"{name}." for name in ("store.manifest", "store.run") if not STRUCTS[name].__struct_config__.omit_defaults
 )
@@ -113,6 +117,7 @@ def describe_interfaces() -> Description:
     description: Description = {}
     for name, struct in STRUCTS.items():
         description |= describe_struct(name, struct)
+    description = {name: facts for name, facts in description.items() if not name.startswith(UNSHARED_PREFIX)}
     values = {
         "agent": _list_agent_values(),
         "compatibility": _list_explicit_keys(),

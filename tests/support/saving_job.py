@@ -15,6 +15,7 @@ from typing import Any, cast
 
 import msgspec
 
+from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.checkpoint_directory import Save, Scope
 from ciuic.ipc.save_requests import Orders
 from ciuic.protocol.records import CheckpointId
@@ -137,6 +138,9 @@ class Pod:
         self.group = _Group(job.pods)
         self.workspace = job.base / f"workspace-{slot}/workspace"
         settings: dict[str, Any] = {"store": job.store, "checkpoint_directory": str(root)}
+        if job.is_discovered:
+            settings |= {"checkpoint_directory": "", "command": ("train", "--output", str(root))}
+        self.attempt_dir = job.base / f"attempt-{slot}"
         if job.is_lasting:
             settings["persistent_paths"] = (str(root.parent),)
         inputs = {}
@@ -168,6 +172,7 @@ class SavingJob:
         nodes: int = 1,
         is_shared: bool = False,
         is_lasting: bool = False,
+        is_discovered: bool = False,
         upload_files: dict[str, str] | None = None,
         keep: RetentionPolicy | None = None,
         **settings: Any,
@@ -175,7 +180,9 @@ class SavingJob:
         """`settings` are fields of the agent's configuration. The first attempt starts at once.
 
         With `upload_files`, each pod has a workspace with these files. A shared or lasting disk outlives its pods.
+        With `is_discovered`, the job has no `checkpoint.directory`, and learns the directory from `report_directory`.
         """
+        self.is_discovered = is_discovered
         self.is_lasting = is_lasting or is_shared
         self.upload_files = upload_files
         self.keep = keep or RetentionPolicy()
@@ -223,6 +230,11 @@ class SavingJob:
             pod.watcher._clock = lambda: self.now
 
         run_concurrently(prepare, directives)
+        for pod, directive in zip(self.pods, directives, strict=True) if self.is_discovered else ():
+            self._wait_for_file_clock()
+            shutil.rmtree(pod.attempt_dir, ignore_errors=True)
+            pod.attempt_dir.mkdir()
+            pod.saves._periods.begin(directive, pod.attempt_dir)
         watchers = [pod.watcher for pod in self.pods]
         self.coordinator = Coordinator(
             self.pods[0].config, attempt, watchers, watchers[0].newest, clock=lambda: self.now
@@ -234,8 +246,25 @@ class SavingJob:
 
     def step(self, step: int, seconds: float = 3.0) -> None:
         for pod in self.pods:
+            if self.is_discovered and not pod.script.activity.steps:
+                Fact.FIRST_STEP.record(pod.attempt_dir)
+                pod.saves._periods.read()
+                self._wait_for_file_clock()
             pod.script.report(steps=(step,))
         self.wait(seconds)
+
+    def _wait_for_file_clock(self) -> None:
+        """Wait until new files get a later time than all that exist."""
+        clock = self.base / "clock"
+        clock.touch()
+        before_ns = clock.stat().st_ctime_ns
+        while clock.stat().st_ctime_ns == before_ns:
+            clock.touch()
+
+    def report_directory(self, name: str = "") -> None:
+        """Tell each agent the directory of the saves, as the hook does when the first one begins."""
+        for pod in self.pods:
+            pod.script.report(directories=(str(pod.root / name),))
 
     def wait(self, seconds: float = 3.0, polls: int = POLLS_PER_WAIT) -> None:
         for _ in range(polls):

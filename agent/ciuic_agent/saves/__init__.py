@@ -4,7 +4,7 @@ A save is declared by an adapter, a marker or `checkpoint.pattern`. Otherwise th
 the entry point, and a save passes through the other modules in this order:
 
 1. In each pod, `watcher.py` lists the `disk.py`, reads what `processes.py` reports, and gives both to `tracker.py`.
-   `companions.py` adds the small files beside a plain loop's save.
+   `outputs.py` adds the other files of a plain loop's output directory.
 2. In slot 0, `coordinator.py` collects the views of all pods, and `rules.py` decides that a save is complete.
 3. Each pod keeps its part in `staging.py` until it is uploaded. `collector.py` takes automatic saves instead.
 

@@ -2,6 +2,7 @@
 
 import logging
 import math
+import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -19,10 +20,12 @@ from ciuic_agent.ranks.unprotected_saves import UnprotectedSaves
 from ciuic_agent.saves.coordinator import SILENCE_SECONDS, Assignment, Coordinator, Orders, Proposal, WatcherEndpoint
 from ciuic_agent.saves.databases import BACKUP_PAUSE_FACTOR, BACKUP_SECONDS
 from ciuic_agent.saves.disk import MAX_FILES, is_awaited
+from ciuic_agent.saves.periods import MAX_EARLY_BYTES, PeriodLog
 from ciuic_agent.saves.plan import RangeServer
 from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.restore import JointRestore
 from ciuic_agent.saves.resume import ResumeObserver
+from ciuic_agent.saves.resume_files import find_restored_file
 from ciuic_agent.saves.rules import UNKNOWN_VOLUME, Offer, View
 from ciuic_agent.saves.watcher import LARGE_MIRROR_BYTES, Watcher
 from ciuic_agent.threads import Worker
@@ -70,9 +73,9 @@ MISSED_SAVES = Finding(
     "Save less often or under new names, or add directories with many files to checkpoint.exclude.",
 )
 UNDECLARED_SAVE = Finding(
-    f"A restart would leave {RESUME_ENV} empty and omit checkpoint.resumeArgs, because no save is declared."
-    " The directory is mirrored.",
-    "Set checkpoint.pattern to the name of the checkpoints, such as last.pt or step-*.",
+    f"A restart would leave {RESUME_ENV} empty and omit checkpoint.resumeArgs, because the job cannot tell which"
+    " file or directory to resume from.",
+    "Set checkpoint.directory, and set checkpoint.pattern to the name of the checkpoints, such as last.pt or step-*.",
 )
 
 
@@ -100,6 +103,7 @@ class Attempt:
         config: AgentConfig,
         restore: JointRestore,
         group: PodGroup,
+        periods: PeriodLog,
         *,
         has_automatic_save: Callable[[int], bool],
         expects_peers: Callable[[], bool],
@@ -115,10 +119,11 @@ class Attempt:
         self._group = group
         self._on_work = on_work
         self._expects_peers = expects_peers
-        self.watcher = watcher = Watcher(config, directive, disk, restore.staging, plan)
+        self.watcher = watcher = Watcher(config, directive, disk, restore.staging, plan, periods)
         self._is_withdrawn = restore.outcome is not None and restore.outcome.is_withdrawn
         self._own = plan if plan and plan.checkpoint else None
         self._loaded = automatic.build_on(self._own) if automatic else self._own
+        self._restored_file = find_restored_file(self._own, watcher.resume_files) if self._own else None
         self._resume = ResumeObserver(self._loaded, directive.slot * config.ranks_per_node) if self._loaded else None
         self.ranges: RangeServer | None = None
         plans = [item for item in (self._own, automatic) if item is not None]
@@ -274,6 +279,7 @@ class Attempt:
                 self._problem = f"The checkpoint directory cannot be used: {error}."
             self.use = self._describe_use(processes)
             is_alone = self._problem or watcher.orders.lacks_pod or self._measure_silence() > SILENCE_SECONDS
+            processes.announce_skipping(watcher.view.skips_saves)
             processes.acknowledge(watcher.activity, except_savers=watcher.holds_next_save and not is_alone)
             self.is_final = is_last
             if is_last or self.update is not None or watcher.view.pending or batches != self._disk.journal.batches:
@@ -435,11 +441,15 @@ class Attempt:
         # Other changes may precede the first save, and a script with resume arguments would then fail.
         needed = SaveKind.DECLARED if needs_declared_save(self._config.resume_args) else SaveKind.OBSERVED
         framework = next((stage.framework for stage in watcher.stages.values() if stage.checkpoint == watcher.name), "")
+        resume_file = next(((path, part.script_step) for path in watcher.resume_files), None)
+        if part.checkpoint.attempt != watcher.attempt:
+            resume_file = self._restored_file
+        path, step = resume_file or (watcher.name, part.script_step)
         return ScriptCheckpoint(
-            path=watcher.name,
-            step=part.script_step,
+            path=path,
+            step=step,
             framework=framework,
-            has_resume_args=part.kind >= needed,
+            has_resume_args=part.kind >= needed or resume_file is not None,
             is_mirrored=part.kind is SaveKind.MIRRORED,
         )
 
@@ -547,6 +557,15 @@ class Attempt:
         if self._disk.skipped:
             cause = f"{name_files(sorted(self._disk.skipped))} is not stored, because the limit is {MAX_FILES:,} files."
             findings.append(Finding(cause, f"If you need it, pack its files into archives. Otherwise {EXCLUDE_IT}"))
+        for root, paths in watcher.outputs.left_out.items():
+            names = name_files([os.path.relpath(path, root) for path in sorted(paths)])
+            cause = (
+                f"A new pod would not get {names} in {root}, which the script wrote before its first step. Such files"
+                f" come back all or none, and there are over {format_bytes(MAX_EARLY_BYTES)} of them, or some are in a"
+                " subdirectory that is not stored."
+            )
+            remedy = "If the script cannot create them again, save the model and these files apart from the data."
+            findings += [Finding(cause, remedy)] if paths else []
         if watcher.large_directory:
             cause = (
                 f"More than {format_bytes(LARGE_MIRROR_BYTES)} besides the saves is stored for a pod, and a new pod"

@@ -235,6 +235,7 @@ class Preparer:
             is_pointer=self._is_pointer(path, version, evidence, later | unfinished.keys()),
             is_in_unused_directory=find_container(path, unused) is not None,
             is_of_other_pod=stored is not None and not stored.is_own,
+            is_unchanged_input=path in disk.inputs and path not in disk.owned,
         )
 
     def _is_pointer(self, path: str, version: FileVersion, evidence: Evidence, undone: Set[str]) -> bool:
@@ -489,7 +490,9 @@ class Preparer:
         """Fetch the files of pod 0 that are newer than the checkpoint. `write` then finds them."""
         changed = (path for path, file in self._files.items() if file.is_of_update and not file.is_own)
         copies = self._disk.journal.copies
-        self.fetch([path for path in changed if self._differs(path) and read_version(path) in (None, copies.get(path))])
+        inputs = self._disk.inputs.keys() - self._disk.owned
+        outdated = (path for path in changed if path in inputs or read_version(path) in (None, copies.get(path)))
+        self.fetch(list(filter(self._differs, outdated)))
 
     def fetch(self, paths: Sequence[str]) -> dict[str, Path]:
         """Create files under temporary names. After an error, another call continues where this one has stopped."""

@@ -2,8 +2,9 @@
 
 `checkpoint.directory` belongs to the job, and so does a stage's directory that was empty. Any other *discovered*
 directory may be a whole team's volume, so only the paths in it that the script's processes have written are ever
-listed. The *workspace* of a job with `spec.code` belongs to the job too, except for other mounts. It is on each pod's
-own disk, and may contain the checkpoint directories.
+listed, and in a plain loop's output directory those that `outputs.py` adds. The *workspace* of a job with `spec.code`
+belongs to the job too, except for other mounts. It is on each pod's own disk, and may contain the checkpoint
+directories.
 
 Beside each directory, the job has a hidden one:
 
@@ -27,7 +28,7 @@ import threading
 import time
 import uuid
 from collections import Counter
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -53,6 +54,8 @@ from ciuic_store.volume_watch import watch_volume
 logger = logging.getLogger(__name__)
 
 Record = TypeVar("Record")
+_Filter = Callable[[str, bool], bool]
+"""Gets a path and whether it is a directory, and returns whether a listing leaves it out."""
 MAX_FILES = 200_000
 MAX_WRITTEN = 4096
 EVICTION_FREE_FRACTION = 0.1
@@ -65,6 +68,10 @@ _TEMPORARY_PREFIXES = (".nfs", ".fuse_hidden")
 _CACHE_TAG = "CACHEDIR.TAG"
 _CACHE_SIGNATURE = b"Signature: 8a477f597d28d172789f06886806bc55"
 """See https://bford.info/cachedir/."""
+
+
+def _keep_all(path: str, is_directory: bool) -> bool:
+    return False
 
 
 class FileRecord(NamedTuple):
@@ -165,6 +172,10 @@ class Disk:
         """The files that have changed during earlier attempts. On a disk that outlives the pod, that is no evidence."""
         self.output_directories: set[str] = set()
         """The roots that are a plain loop's output directory. See `outputs.py`."""
+        self.outputs: set[str] = set()
+        """The files and subdirectories that the command has written in those, besides its saves."""
+        self.is_no_output: _Filter = _keep_all
+        """Tells which paths below these are left out."""
         self.modes: dict[str, int] = {}
         self.directories: dict[str, int] = {}
         """These two have the permission bits from the last `list_files`. Files with DEFAULT_MODE are left out."""
@@ -212,6 +223,13 @@ class Disk:
             logger.info("watching %s for checkpoints", root)
         roots[root] = roots.pop(root)
         self.root = root
+
+    def close(self, root: str) -> None:
+        """Stop watching a root in which no checkpoint has been taken."""
+        if self.journal.roots.pop(root, None) is not None:
+            remove_state_dir(find_state_dir(root, self._config.job_uid), str(self.slot))
+            self._probes.pop(root, None)
+            self.home = self.root = next(iter(self.journal.roots), "")
 
     def load_journal(self, job_uid: str) -> None:
         """Continue the journal of this slot's previous pod, if it is on the volume and belongs to the same run."""
@@ -342,7 +360,8 @@ class Disk:
         tops = [root for root, is_whole in self.journal.roots.items() if is_whole]
         if self.workspace and not is_within_any(self.workspace, tops):
             tops.append(self.workspace)
-        listing = self._list(*tops, *self.journal.written)
+        listing = self._list(*self.outputs - self.skipped, is_left_out=self.is_no_output)
+        listing.update(self._list(*tops, *self.journal.written))
         self.modes = listing.modes
         self.directories = listing.directories
         return listing.files
@@ -350,15 +369,15 @@ class Disk:
     def list_below(self, *tops: str) -> dict[str, FileVersion]:
         return self._list(*tops).files
 
-    def _list(self, *tops: str) -> _Listing:
+    def _list(self, *tops: str, is_left_out: _Filter = _keep_all) -> _Listing:
         listing = _Listing()
         for top in tops:
             root = self.find_root(top)
-            if root is not None and (top == root or not self._is_excluded(root, top)) and not listing.add_file(top):
-                listing.update(self._walk(root, top))
+            if root is not None and (top == root or not self.is_excluded(root, top)) and not listing.add_file(top):
+                listing.update(self._walk(root, top, is_left_out))
         return listing
 
-    def _walk(self, root: str, top: str) -> _Listing:
+    def _walk(self, root: str, top: str, is_left_out: _Filter = _keep_all) -> _Listing:
         """List a directory. If it has too many files, give up on the subdirectory that has most of them."""
         listing = _Listing()
         pending = [top]
@@ -373,18 +392,21 @@ class Disk:
             total += len(entries)
             if total > MAX_FILES:
                 crowded = find_largest_directory(top, counts)
-                if crowded == top:
+                if crowded == top and top not in self.outputs:
                     raise OSError(f"{top} has more than {MAX_FILES:,} files; list most of them in checkpoint.exclude")
                 self.skipped.add(crowded)
-                return self._walk(root, top)
+                return _Listing() if crowded == top else self._walk(root, top, is_left_out)
             if parent != root:
                 listing.directories[parent] = read_version_and_mode(parent)[1]
             for entry in entries:
-                if self._is_excluded(root, entry.path) or entry.path in self.skipped:
+                if self.is_excluded(root, entry.path) or entry.path in self.skipped:
                     continue
                 if root == self.workspace and self._is_foreign_to_workspace(entry.path):
                     continue
-                if entry.is_dir(follow_symlinks=False):
+                is_directory = entry.is_dir(follow_symlinks=False)
+                if is_left_out(entry.path, is_directory):
+                    continue
+                if is_directory:
                     pending.append(entry.path)
                 else:
                     listing.add_file(entry.path)
@@ -394,7 +416,8 @@ class Disk:
         """A checkpoint directory in the workspace is listed on its own."""
         return path in self._mounts or self.journal.roots.get(path, False)
 
-    def _is_excluded(self, root: str, path: str) -> bool:
+    def is_excluded(self, root: str, path: str) -> bool:
+        """Return whether a path below a root is never stored."""
         parent, _, name = path.rpartition("/")
         if name.startswith((STATE_PREFIX, *_TEMPORARY_PREFIXES)) or path == SCRATCH_PATH or path in self._caches:
             return True

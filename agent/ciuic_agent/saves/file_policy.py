@@ -52,6 +52,8 @@ class File:
     """Whether it is unchanged since a restore has copied it from another pod. No other fact matters then."""
     is_of_other_pod: bool = False
     """Whether the checkpoint has its path from another pod."""
+    is_unchanged_input: bool = False
+    """Whether it was uploaded, and the script has not changed it in this pod."""
     is_deleted_input: bool = False
     """Whether it was uploaded, and the script had deleted it in an earlier pod."""
 
@@ -149,7 +151,7 @@ def refresh_copy(file: File, restart: Restart) -> Decision | None:
     """Rule 6. All ranks load the `last.pt` of pod 0, which has saved again since pod 1 got its copy."""
     if file.is_copy:
         return Decision(Action.DELETE, "it is an outdated copy of another pod's file")
-    is_loaded = file.role in (FileRole.SAVE, FileRole.AUXILIARY) or file.is_pointer
+    is_loaded = file.role in (FileRole.SAVE, FileRole.AUXILIARY) or file.is_pointer or file.is_unchanged_input
     may_replace = file.evidence is Evidence.WRITTEN or not file.is_on_lasting_disk
     if file.is_of_other_pod and is_loaded and may_replace:
         return Decision(Action.REPLACE, "another pod has saved it")

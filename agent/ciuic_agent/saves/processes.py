@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ciuic.ipc import processes
+from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.checkpoint_directory import (
     BatchDigest,
     Digest,
@@ -83,7 +84,7 @@ class ProcessObserver:
         self.progress: list[Progress | None] = []
         """The progress of each local rank. With Ray, there is one entry for the whole pod."""
         self._cluster = ClusterProgress(attempt_dir)
-        self.uses_ray = False
+        self.uses_ray = self._skips_saves = False
         self._writers: dict[str, int] = {}
         self.interrupted: set[str] = set()
         """The files that `list_open_files` no longer finds because their process has ended."""
@@ -126,6 +127,14 @@ class ProcessObserver:
         for record in processes.select_waiting(self._directory, activity.waiting):
             if not except_savers or record.checkpoints.save is None:
                 processes.answer(self._directory, record)
+
+    def announce_skipping(self, skips_saves: bool) -> None:
+        """Tell the processes whether a plain loop's next save can begin without a wait."""
+        if skips_saves != self._skips_saves:
+            self._skips_saves = skips_saves
+            Fact.SKIPS_SAVES.clear(self._directory)
+            if skips_saves:
+                Fact.SKIPS_SAVES.record(self._directory)
 
     # --- What the processes have reported ---
 

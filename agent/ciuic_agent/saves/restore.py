@@ -164,8 +164,9 @@ class JointRestore:
         if not own.has_survived and not keeps_files:
             updates = self._read_updates([slot], plan.part if plan else None, fetcher)
             own = replace(own, final_attempt=updates[slot].final_attempt if updates else 0)
-        if (final := self.staging.final_update) is not None and plan is not None:
-            own = replace(own, serves_final_update=final.part.token == plan.part.token)
+        if (final := self.staging.final_update) is not None:
+            token = plan.part.token if plan else NO_CHECKPOINT
+            own = replace(own, serves_final_update=final.part.token == token and not keeps_files)
         if self._config.nodes > 1:
             own = replace(own, probe=disk.create_probe())
         pods = self._gather("leftovers", own) or [own]
@@ -177,11 +178,11 @@ class JointRestore:
         has_final_files = len(pods) == self._config.nodes and len(final_attempts) == 1 and final_attempts != {0}
         has_lost_other_disk = len(members) < self._config.nodes and not has_final_files
         has_survived = any(pod.has_survived for pod in neighbors)
+        has_only_workspace = plan is None and bool(disk.workspace) and len(pods) == self._config.nodes
+        first_pod = pods[0] if has_final_files or has_only_workspace else None
 
         if not keeps_files:
-            updates = self._collect_updates(
-                plan, fetcher, updates, members, pods[0] if has_final_files else None, has_survived=has_survived
-            )
+            updates = self._collect_updates(plan, fetcher, updates, members, first_pod, has_survived=has_survived)
             plan = self._add_updates(plan, fetcher, updates, members, has_survived, has_lost_other_disk)
         is_unloaded = automatic is not None and len(automatic.stages) == 1 and not self._config.resume_args
         if plan is not None and is_unloaded:
@@ -191,7 +192,7 @@ class JointRestore:
             dict.fromkeys(mark for item in (*pods, *(plan.parts.values() if plan else ())) for mark in item.marks)
         )
 
-        if has_final_files and pods[0].serves_final_update:
+        if first_pod is not None and first_pod.serves_final_update:
             self._fetch_from_first_pod(members)
 
         if keeps_files or not disk.base or slot != members[0]:
@@ -296,7 +297,7 @@ class JointRestore:
         *,
         has_survived: bool,
     ) -> dict[int, CheckpointPart]:
-        """Return the updates that this pod needs by slot. `first_pod` is None unless all pods have their final files.
+        """Return the updates that this pod needs by slot. `first_pod` is None if all go back to the checkpoint.
 
         A new disk needs those of its pods and of pod 0. One that has survived needs that of pod 0 for its copies.
         """
@@ -306,13 +307,13 @@ class JointRestore:
         elif self.disk.workspace and not self.disk.restored_marker.exists():
             slots = {0, self.directive.slot}
         updates = {slot: own[slot] for slot in slots & own.keys()}
-        if plan is not None and first_pod is not None and 0 not in members:
+        if first_pod is not None and 0 not in members and (plan is not None or self.disk.workspace):
             if first_pod.serves_final_update:
                 holders = {0: self._listeners.get(0)}
                 location = self._connect(FINAL_UPDATE, holders).locate(0)
                 fetcher.add_update(0, location)
-                updates[0] = replace(location.part, checkpoint=plan.part.checkpoint)
-            elif first_pod.has_survived:  # Nothing has changed since the checkpoint.
+                updates[0] = replace(location.part, checkpoint=plan.part.checkpoint if plan else CheckpointId(0, 0))
+            elif first_pod.has_survived and plan is not None:  # Nothing has changed since the checkpoint.
                 slots.discard(0)
             else:
                 slots.add(0)

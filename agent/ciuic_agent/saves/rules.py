@@ -13,6 +13,9 @@ Without steps, a quiet period takes the place of the later step. Once all ranks 
 is complete unless it is provably unfinished. A loop that is killed between `last.pt` and `best.pt` therefore keeps its
 new `last.pt`, as it would on a volume.
 
+On a pod's own disk, the saves of a plain loop are taken at most every `LOOP_SAVE_SECONDS`, and when the ranks have
+ended. A checkpoint then also has the files of the saves that were skipped.
+
 Matches of the pattern that first appeared at different steps are different saves, so an open file delays only its own.
 """
 
@@ -29,6 +32,7 @@ from ciuic.protocol.records import CheckpointId, Finding
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_store.parts import FileEntry, SaveKind
 
+LOOP_SAVE_SECONDS = 5.0
 QUIET_SECONDS = 10.0
 BACKGROUND_QUIET_SECONDS = 2.0
 """Steps say nothing about a thread that saves in the background, so its files must also rest for this long."""
@@ -100,6 +104,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_stage_running: bool = False
     reports_saves: bool = False
     """Whether a framework reports each save, and the script has begun no loop of its own since."""
+    skips_saves: bool = False
+    """Whether the pod has taken a loop's save so recently that it lets the next ones pass."""
     changes: Changes = Changes()
     concluded: str = ""
     pending: tuple[CheckpointId, ...] = ()
@@ -142,6 +148,9 @@ class CompleteSave(msgspec.Struct, frozen=True, kw_only=True):
     saved_step: int | None = None
     """See `CheckpointPart.saved_step`."""
     observed_step: int | None = None
+    model_files: tuple[str, ...] = ()
+    full_files: tuple[str, ...] = ()
+    """See `Save` for these two."""
 
 
 def select_report(saves: Sequence[Save], reporters: int) -> Save | None:
@@ -151,8 +160,13 @@ def select_report(saves: Sequence[Save], reporters: int) -> Save | None:
     if not complete:
         return None
     newest = max(complete, key=lambda save: (save.scope is not Scope.FILES, save.known_step, save.is_declared))
-    paths = {path for save in complete for path in save.paths}
-    return replace(newest, paths=tuple(sorted(paths)), is_background=any(save.is_background for save in complete))
+    return replace(
+        newest,
+        paths=tuple(sorted({path for save in complete for path in save.paths})),
+        model_files=tuple(sorted({path for save in complete for path in save.model_files})),
+        full_files=tuple(sorted({path for save in complete for path in save.full_files})),
+        is_background=any(save.is_background for save in complete),
+    )
 
 
 def find_complete_save(views: Sequence[View], settings: Settings) -> CompleteSave | None:
@@ -165,6 +179,8 @@ def find_complete_save(views: Sequence[View], settings: Settings) -> CompleteSav
     if any(view.reports_saves for view in views):
         if report is not None and not any(view.is_stage_running for view in views):
             return CompleteSave(kind=None, reason="it follows the training, and is a result")
+        return None
+    if report is not None and any(view.skips_saves for view in views) and not any(view.ending for view in views):
         return None
 
     is_named = any(view.changes.names for view in views)
@@ -331,6 +347,8 @@ def _describe(views: Sequence[View], kind: SaveKind, reason: str, report: Save |
         step=step,
         saved_step=saved_step,
         observed_step=report.observed_step if report else None,
+        model_files=report.model_files if report else (),
+        full_files=report.full_files if report else (),
     )
 
 

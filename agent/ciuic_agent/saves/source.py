@@ -173,10 +173,12 @@ class ScriptSource(CheckpointSource):
         self.staging.final_update = None
         has_copies = watcher.slot == 0 and len(watcher.members) < self._config.nodes
         saved = self.staging.parts.get(watcher.newest.checkpoint) if watcher.newest else None
-        if not has_copies or saved is None or not watcher.orders.is_agreed:
+        # Without a checkpoint, the pods have nothing to go back to, even after the loss of one.
+        has_only_workspace = watcher.newest is None and bool(self._disk.workspace)
+        if not has_copies or not (has_only_workspace or (saved is not None and watcher.orders.is_agreed)):
             return
         update = watcher.describe_update(is_final=True)
-        if update is not None and _list_versions(update) != _list_versions(saved.part):
+        if update is not None and (saved is None or _list_versions(update) != _list_versions(saved.part)):
             self.staging.final_update = self.staging.view(replace(update, checkpoint=FINAL_UPDATE))
 
     def _open_disk(self, directive: Directive) -> None:
@@ -235,6 +237,7 @@ class ScriptSource(CheckpointSource):
                 self._config,
                 restore,
                 self._group,
+                self._periods,
                 has_automatic_save=self._has_step,
                 expects_peers=self._expects_peers,
                 on_work=self._on_work,

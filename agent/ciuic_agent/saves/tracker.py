@@ -364,14 +364,17 @@ class Tracker:
         stored = (path for path in self._changed & self.known.keys() if self.known[path].role.is_saved)
         return bool(save) and any(is_within(path, save) for path in stored)
 
-    def list_overwritten_in_step(self) -> list[tuple[str, FileRole]]:
-        """Return the files that were written with the last save and again since the last step, with their roles."""
+    def list_overwritten(self, *, in_any_step: bool) -> list[tuple[str, FileRole]]:
+        """Return the files that were written with the last save and again since the last step, with their roles.
+
+        With `in_any_step`, any change since that save counts.
+        """
         overwritten = []
-        for path in self._group & self.known.keys():
+        for path in (self._changed if in_any_step else self._group) & self.known.keys():
             file = self.files[path]
             role = self.known[path].role
             is_auxiliary = role is FileRole.AUXILIARY and self._step != NO_STEP and file.access is not Access.UPDATE
-            if (role is FileRole.SAVE or is_auxiliary) and file.changed_step == self._step:
+            if (role is FileRole.SAVE or is_auxiliary) and (in_any_step or file.changed_step == self._step):
                 overwritten.append((path, role))
         return overwritten
 

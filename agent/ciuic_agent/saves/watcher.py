@@ -8,6 +8,7 @@ Invariant: the script's files are never changed while it runs. Only `_mirror_del
 
 import dataclasses
 import logging
+import math
 import os
 import time
 from collections import Counter
@@ -20,19 +21,21 @@ from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Save, Scope, Trai
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.saves import file_policy, ownership, rules
-from ciuic_agent.saves.companions import Companions
 from ciuic_agent.saves.confinement import PathSigner
 from ciuic_agent.saves.coordinator import Assignment, Orders, Proposal
 from ciuic_agent.saves.databases import DatabaseBackups
 from ciuic_agent.saves.directories import remove_empty_directories
 from ciuic_agent.saves.disk import Disk, find_largest_directory, is_awaited
 from ciuic_agent.saves.file_policy import Evidence
+from ciuic_agent.saves.outputs import Outputs
 from ciuic_agent.saves.patterns import Declarations, find_container, is_within, is_within_any, list_ancestors
+from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.plan import RestorePlan
 from ciuic_agent.saves.processes import Activity, ProcessObserver
+from ciuic_agent.saves.resume_files import choose_resume_files
 from ciuic_agent.saves.rules import DeclaredSave, Offer, View
 from ciuic_agent.saves.staging import StagingArea
-from ciuic_agent.saves.tracker import Scan, Tracker
+from ciuic_agent.saves.tracker import Listing, Scan, Tracker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Directive
 from ciuic_store.parts import (
@@ -51,6 +54,8 @@ logger = logging.getLogger(__name__)
 
 FRAMEWORK_SCAN_SECONDS = 5.0
 """While a framework reports the saves, the directory is only listed for its logs."""
+COLLECT_SECONDS = 5.0
+"""Between two checkpoints, an output directory is searched for new files this often."""
 MAX_DELETED = 64
 MAX_OLDER_DIGESTS = 2
 MAX_ATTEMPTS_WITH_BATCHES = 8
@@ -84,6 +89,7 @@ class Watcher:
         disk: Disk,
         staging: StagingArea,
         plan: RestorePlan | None,
+        periods: PeriodLog,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Take the prepared directories as the baseline. `plan` is what was restored to them."""
@@ -104,7 +110,9 @@ class Watcher:
         ownership.continue_records(disk, self.tracker)
         self.tracker.unfetched = disk.journal.unfetched
         self.stages = {stage.identity: stage for stage in plan.stages} if plan else {}
-        self._companions = Companions(disk, {} if self.stages else known)
+        self.outputs = Outputs(config, disk, periods)
+        if plan is not None and not self.stages:
+            self.outputs.add_saves(path for path, file in plan.files.items() if file.entry.role is FileRole.SAVE)
         self.newest = plan.part if plan and plan.checkpoint else None
         """A part of the last checkpoint that was taken or restored."""
         self.name = plan.name if plan else ""
@@ -130,6 +138,11 @@ class Watcher:
         self._handled: tuple[Save, ...] = ()
         self._begun: set[str] = set()
         self._concluded = ""
+        self._collect_at = self._skips_saves_until = -math.inf
+        self._skipped: set[str] = set()
+        """The paths of the saves since the last checkpoint, if one of them did not have to wait for the agent."""
+        self._new_directories: set[str] = set()
+        """The directories such as `step-20` that the open and the untaken saves have begun."""
         self._deleted: dict[str, CheckpointId] = {}
 
     @property
@@ -145,7 +158,7 @@ class Watcher:
     # --- Polling ---
 
     def poll(self) -> None:
-        """Carry out the orders, look at the files, and let processes continue that wait for either."""
+        """Apply pod 0's latest decision, scan the directories, and update `view`."""
         processes = self.processes
         if processes is None:
             return
@@ -181,7 +194,14 @@ class Watcher:
         """Whether a process that is about to save must wait, because the previous save may still become a
         checkpoint."""
         awaits_marker = self._config.completion_marker is not None and not self.view.changes.has_marker
-        return any(report.scope is not Scope.FILES or not awaits_marker for report in self._list_reports())
+        holds_files = not awaits_marker and not self.view.skips_saves
+        return any(report.scope is not Scope.FILES or holds_files for report in self._list_reports())
+
+    @property
+    def resume_files(self) -> Sequence[str]:
+        """The files from which a plain loop can resume without a pattern, the best one first."""
+        is_loop = self.newest is not None and self.newest.kind is SaveKind.OBSERVED and not self.stages
+        return self._kept if is_loop else ()
 
     def _list_reports(self) -> tuple[Save, ...]:
         return tuple(save for save in self.activity.saves if save not in self._handled)
@@ -193,9 +213,7 @@ class Watcher:
         ending = self.ending
         orders = self.orders
         tracker.delayed = set(map(disk.expand, orders.delayed))
-        read_after_ns = time.time_ns()
         before = processes.read_activity(has_exited=ending is not None)
-        self._companions.note_steps(before.steps, read_after_ns)
         self._open_directories(before)
         is_idle = before.reports_saves and before.saves == self.activity.saves and ending is None
         is_due = is_forced or not is_idle or self._clock() - tracker.scan.now > FRAMEWORK_SCAN_SECONDS
@@ -203,10 +221,9 @@ class Watcher:
         after = before
         reports = self._list_reports()
         if is_due:
-            for save in reports if ending is not None else ():  # It may be undone, and then never be offered.
-                self._collect_companions(save.paths, save.observed_step)
-            self._companions.drop_unfit(before.written)
+            self._collect_outputs(is_forced=is_forced)
             listing = disk.list_files()
+            reports = self._add_skipped_saves(reports, listing)
             may_be_open = ending is None and (is_forced or tracker.may_have_open_files(listing))
             open_files = processes.list_open_files(disk.find_root) if may_be_open else {}
             after = processes.read_activity(has_exited=ending is not None)
@@ -255,6 +272,7 @@ class Watcher:
             stages=before.stages,
             is_stage_running=before.is_stage_running,
             reports_saves=before.reports_saves,
+            skips_saves=self._clock() < self._skips_saves_until and ending is None,
             changes=replace(
                 changes, names=tuple(map(disk.shorten, declared)), lacks_part=changes.lacks_part and has_seen_save
             ),
@@ -265,14 +283,38 @@ class Watcher:
             unfinished=tuple(map(disk.shorten, disk.journal.unfinished)) if is_cut_off else (),
         )
 
-    def _collect_companions(self, paths: Sequence[str], step: int | None) -> None:
-        """Own the small files beside the save of a plain loop, which the hook does not report."""
-        if step is not None and self._config.store is not None and not self.activity.stages:
-            sizes_bytes = {size for report in self._list_reports() for size in report.sizes_bytes}
-            self._companions.collect(paths, step, sizes_bytes)
+    def _collect_outputs(self, *, is_forced: bool) -> None:
+        """Own the other files of a plain loop's output directory, which the hook does not report."""
+        activity = self.activity
+        has_ended = self.ending is not None
+        is_due = is_forced or has_ended != bool(self.view.ending) or self._clock() >= self._collect_at
+        if not is_due or activity.stages or self.stages:
+            return
+        saves = [path for report in self._list_reports() for path in report.paths]
+        if has_ended:  # These may be undone, and then never be offered.
+            self.outputs.add_saves([*saves, *activity.open_saves])
+        # A process that waits to begin `step-30/model.pt` may have written the other files of that directory.
+        awaited = (path for record in activity.waiting for path in record.checkpoints.written[-1:])
+        upcoming = self.outputs.list_new_directories(awaited, [*saves, *self.tracker.known])
+        self.outputs.collect(upcoming=upcoming, is_final=has_ended and not self.view.ending)
+        self._collect_at = self._clock() + COLLECT_SECONDS
+
+    def _add_skipped_saves(self, reports: Sequence[Save], listing: Listing) -> tuple[Save, ...]:
+        """Return the reports with the paths of all saves since the last checkpoint, if the pod has skipped any.
+
+        They become a checkpoint together, or are undone together.
+        """
+        if not reports or not (self._skipped or self.view.skips_saves):
+            return tuple(reports)
+        known = self.tracker.known
+        written = self._skipped.union(self.activity.written).difference(self._disk.journal.roots)
+        changed = (path for path, version in listing.items() if path not in known or known[path].version != version)
+        self._skipped = {save for path in changed if (save := find_container(path, written))}
+        skipped = sorted(self._skipped.difference(self.activity.open_saves))
+        return tuple(dataclasses.replace(report, paths=(*report.paths, *skipped)) for report in reports)
 
     def _adopt_inputs_with_new_modes(self) -> None:
-        """After `chmod +x`, an uploaded file is no longer what a new pod would get."""
+        """Track uploaded files whose permissions the script has changed, so that a new pod gets the new ones."""
         listing = self.tracker.scan.listing
         for path, _ in self._disk.modes.items() ^ self._first_modes.items():
             if path in self._disk.inputs and path in listing and path not in self.tracker.files:
@@ -300,6 +342,8 @@ class Watcher:
             path=shorten(report.path),
             paths=tuple(map(shorten, report.paths)),
             kept=tuple(map(shorten, report.kept)),
+            model_files=tuple(map(shorten, report.model_files)),
+            full_files=tuple(map(shorten, report.full_files)),
             observed_step=observed_step,
         )
 
@@ -311,11 +355,13 @@ class Watcher:
         disk = self._disk
         roots = set(self._disk.journal.roots)
         directories = activity.directories
+        is_loop = bool(directories) and not activity.stages
         if not directories and self.orders.root and not self._config.checkpoint_directory:
             directories = (self.orders.root,)
         for directory in directories:
             is_stage = directory in list_stage_directories(activity.stages)
-            disk.open(directory, is_stage=is_stage, since_ns=self._started_ns)
+            root = self.outputs.choose(directory, activity.written, self.orders.root) if is_loop else directory
+            disk.open(root, is_stage=is_stage, since_ns=self._started_ns)
             has_saves = any(stage.directory == directory for stage in activity.stages)
             is_first = has_saves and directory not in self._begun
             if is_first and not disk.is_persistent(directory) and disk.is_empty(directory):
@@ -342,7 +388,11 @@ class Watcher:
                 if save.modified_ns and save.kind >= SaveKind.DECLARED:
                     self._deleted[self._disk.shorten(path)] = save.checkpoint
         self._deleted = dict(list(self._deleted.items())[-MAX_DELETED:])
-        journal.untaken = {*declared, *(path for report in reports for path in report.paths)}
+        reported = [path for report in reports for path in report.paths]
+        self._new_directories = set()
+        if self.newest is not None:
+            self._new_directories = self.outputs.list_new_directories([*reported, *activity.open_saves], tracker.known)
+        journal.untaken = {*declared, *reported, *self._new_directories}
         journal.marks = tuple(dict.fromkeys((*journal.marks, *activity.marks)))[-2 * MAX_STAGES :]
         journal.unused -= {
             stage.directory for stage in activity.stages if f"finished/{stage.identity}" in journal.marks
@@ -360,6 +410,7 @@ class Watcher:
         - The coordinator has found one of these in another pod, or that the part of another pod is missing.
 
         Such a save includes the files of the previous one that the same step has overwritten, such as `meta.json`.
+        It also includes the saves that were skipped before it, because no copy of their files exists.
         """
         journal = self._disk.journal
         activity = self.activity
@@ -375,14 +426,16 @@ class Watcher:
         for report in reports if self.ending is not Ending.SUCCEEDED else ():
             is_unfinished = not is_reported
             if report.scope is Scope.FILES:
-                is_unfinished = activity.is_saving_state and report.observed_step in activity.steps
+                is_undone_with_next = bool(self._skipped) or report.observed_step in activity.steps
+                is_unfinished = activity.is_saving_state and is_undone_with_next
             if is_unfinished:
                 saves.update(report.paths)
         journal.torn = set(activity.open_saves)
         journal.has_unfinished_save = activity.is_saving_state or bool(saves)
-        for path, role in self.tracker.list_overwritten_in_step() if journal.has_unfinished_save else ():
-            if role is FileRole.SAVE or not self._disk.is_persistent(path):
-                saves.add(path)
+        if journal.has_unfinished_save:
+            overwritten = self.tracker.list_overwritten(in_any_step=bool(self._skipped))
+            saves |= {path for path, role in overwritten if role is FileRole.SAVE or not self._disk.is_persistent(path)}
+            saves |= self._new_directories & list_ancestors(saves | journal.torn)
         journal.unfinished = (saves | journal.torn) - journal.roots.keys()
         ownership.record_files(self._disk, self.tracker, unmarked, decides_for_volume=self.slot == self.members[0])
 
@@ -432,7 +485,8 @@ class Watcher:
                 return None
             self._open_directories(self.activity, save.paths)
             paths = list(map(disk.expand, save.paths))
-            self._collect_companions(paths, save.observed_step)
+            if save.observed_step is not None and save.kind in (SaveKind.OBSERVED, SaveKind.DECLARED):
+                self.outputs.add_saves(paths if not self.activity.stages and not self.stages else ())
             self._scan(self.processes, is_forced=True)
             saved = self.tracker.select_save(paths)
             matches = {name for match in self._list_matches() for name in match.names}
@@ -441,6 +495,10 @@ class Watcher:
             saved &= files.keys()
             stages = self._assign_to_stage(proposal)
             kept = [*map(disk.expand, save.kept), *filter(None, (stage.checkpoint for stage in stages.values()))]
+            if save.kind is SaveKind.OBSERVED and not stages and not disk.is_persistent(disk.base):
+                full = list(map(disk.expand, save.full_files))
+                models = list(map(disk.expand, save.model_files))
+                kept += choose_resume_files(self.resume_files, full=full, models=models, saved=paths)
             if save.may_be_torn:  # A script that rejects this save must find the one before it in every pod.
                 kept += self._list_last_whole_save()
             record = SaveRecord(SaveKind.DECLARED, proposal.checkpoint, 0)
@@ -496,12 +554,16 @@ class Watcher:
         part = candidate.part
         self._handled = tuple(save for save in self.activity.saves if save in (*self._handled, *candidate.reports))
         self.candidate = None
+        self._skipped = set()
         if part is None:
             self.tracker.dismiss(candidate.paths)
             return
         self.tracker.accept(candidate.files)
         self._staging.add(part)
         self.newest = part
+        is_of_loop = part.observed_step is not None and part.kind is not SaveKind.FRAMEWORK
+        if is_of_loop and not self._disk.is_persistent(part.root):
+            self._skips_saves_until = self._clock() + rules.LOOP_SAVE_SECONDS
         self.name = part.name and str(Path(part.root, part.name))
         self.stages = candidate.stages
         self._kept = candidate.kept
@@ -702,6 +764,7 @@ class Watcher:
                 return None
             if not is_final:
                 files = self.backups.substitute(files)
+                files = {path: files[path] for path in files if find_container(path, self._new_directories) is None}
             self.tracker.previous = files
             base = self._describe_empty_part()
             if self.newest is not None:
@@ -723,7 +786,9 @@ class Watcher:
     def _find_large_directory(self, files: dict[str, FileEntry]) -> str:
         """A dataset or an environment would be stored once for each pod, and be fetched by each new one."""
         disk = self._disk
-        saves = {*disk.journal.saves, *disk.journal.written, *self.activity.written}
+        saves = {*disk.journal.saves, *self.activity.written}
+        if not disk.output_directories:  # There, a restore also puts all other files into `written`.
+            saves |= disk.journal.written
         sizes = Counter[str]()
         for path, entry in files.items():
             if find_container(path, saves) is None:

@@ -10,8 +10,10 @@ Steps in these records are the job's steps: a framework's own step plus the offs
 from __future__ import annotations
 
 import enum
+import os
 import re
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 
 from ciuic.protocol.lazy_dataclasses import dataclass, field
 from ciuic.protocol.records import AutomaticResume, Finding, StateVerdict
@@ -109,8 +111,10 @@ class Save:
     """The part of the training that a resume from this save is known to lose."""
     later_saves: int | None = None
     """How many more saves the directory will hold at its fullest, if the framework knows."""
-    sizes_bytes: tuple[int, ...] = ()
-    """The sizes of the files of an undeclared save, by which the agent finds them under other names."""
+    model_files: tuple[str, ...] = ()
+    """The newest file with the model that a plain loop has written so far. A combined report has that of each rank."""
+    full_files: tuple[str, ...] = ()
+    """The same for the newest file with both the model and the optimizer."""
 
     @property
     def known_step(self) -> int:
@@ -268,6 +272,19 @@ class Briefing:
 def list_stage_directories(stages: Iterable[TrainingStage]) -> list[str]:
     """Return the directories in which the stages write. The one that receives the newest checkpoints is last."""
     return [directory for stage in stages for directory in (stage.named_directory, stage.directory) if directory]
+
+
+def choose_directory(save: Path) -> Path:
+    """Return the directory around a save in which the later saves are expected too."""
+    directory = save
+    # The number in a directory's name may be a step, as in step-100/model.
+    for parent in list(save.parents)[:2]:
+        may_change = directory == save or any(map(str.isdecimal, directory.name))
+        is_usable = parent != parent.parent and (not parent.exists() or os.access(parent, os.W_OK))
+        if not may_change or not is_usable or os.path.ismount(directory):
+            break
+        directory = parent
+    return directory
 
 
 def find_loaded_steps(loaded: Iterable[str], saved_steps: Mapping[str, int]) -> list[int]:

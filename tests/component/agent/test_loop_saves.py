@@ -1,4 +1,4 @@
-"""Tests that a real agent stores what a real PyTorch loop saves outside any checkpoint directory, and nothing else."""
+"""Tests that a real agent stores what a real PyTorch loop saves outside any checkpoint directory."""
 
 import shutil
 import string
@@ -17,7 +17,7 @@ from tools.processes.s3_server import S3Server
 LOOP = SCRIPT.replace(
     "BEGIN",
     """
-import subprocess, torch, safetensors.torch
+import io, subprocess, torch, safetensors.torch
 root.mkdir(parents=True, exist_ok=True)
 net = torch.nn.Linear(4, 4)
 optimizer = torch.optim.Adam(net.parameters())
@@ -40,29 +40,80 @@ async def list_stored(job: Job, checkpoint: str) -> set[str]:
     return set(read_stored_files(job.s3.bucket_path / job.s3.config().prefix, checkpoint, 0))
 
 
-async def test_save_is_stored_with_the_small_files_beside_it(job: Job) -> None:
+async def test_save_is_stored_with_its_output_directory(job: Job) -> None:
     write_file(job.base / "shared/output/data.csv")
     await job.launch(LOOP, shared=True, nodes=1, checkpoint_directory="")
-    await job.execute("step(); torch.save(torch.ones(99), root / 'features.pt'); time.sleep(0.1)")
-    await job.server.wait_for_report(0, "the step", lambda report: report.ranks and report.ranks[0].step == 1)
     await job.execute(
-        "time.sleep(1); step(); write('before.json'); torch.save(optimizer.state_dict(), root / 'optimizer.pt')\n"
+        "write('vocab.json'); step(); torch.save(optimizer.state_dict(), root / 'optimizer.pt')\n"
         "torch.save(net.state_dict(), root / 'last.tmp'); os.replace(root / 'last.tmp', root / 'last.pt')\n"
-        "write('meta.json'); (root / 'latest').symlink_to('last.pt'); write('large.bin', 'x' * 2**21)\n"
+        "(root / 'latest').symlink_to('last.pt'); write('large.bin', 'x' * 2**21)\n"
         f"write('token.txt', '{TOKEN}'); write('.netrc'); write('samples/1.txt'); step()"
     )
-    saved = {"before.json", "optimizer.pt", "last.pt", "meta.json", "latest"}
-    assert await list_stored(job, "2.a1") == saved
+    saved = {"vocab.json", "optimizer.pt", "last.pt", "latest", "large.bin", "token.txt", "samples/1.txt"}
+    assert await list_stored(job, "1.a1") == saved
 
-    await job.execute(f"write('meta.json', '{TOKEN}'); torch.save(net.state_dict(), root / 'last.pt'); step()")
-    assert await list_stored(job, "3.a1") == saved - {"meta.json"}
-
-    # Another process renames a large save.
+    # Another process renames a save.
     await job.execute(
-        "safetensors.torch.save_file(net.state_dict() | {'large': torch.ones(2**19)}, root / 'new.tmp')\n"
+        "safetensors.torch.save_file(net.state_dict(), root / 'new.tmp')\n"
         "subprocess.run(['mv', root / 'new.tmp', root / 'model.safetensors']); step()"
     )
-    assert await list_stored(job, "4.a1") == saved - {"meta.json"} | {"model.safetensors"}
+    assert await list_stored(job, "2.a1") == saved | {"model.safetensors"}
+
+
+BUFFER = "step(); torch.save({'net': net.state_dict(), 'optimizer': optimizer.state_dict()}, buffer := io.BytesIO())\n"
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        f"{BUFFER}(root / 'last.pt').write_bytes(buffer.getvalue())",
+        f"{BUFFER}unclosed = open(root / 'last.pt', 'wb'); unclosed.write(buffer.getbuffer())",
+        f"{BUFFER}buffer.seek(0)\nwith open(root / 'x', 'w+b') as file: shutil.copyfileobj(buffer, file, 99)\n"
+        "os.replace(root / 'x', root / 'last.pt')",
+        f"file = open(root / 'last.pt', 'wb')\n{BUFFER}file.write(buffer.getvalue()); file.close()",
+    ],
+    ids=["at_once", "unclosed", "in_pieces", "opened_first"],
+)
+async def test_save_through_a_buffer_is_a_checkpoint(job: Job, code: str) -> None:
+    await job.launch(LOOP, shared=True, nodes=1, checkpoint_directory="")
+    await job.execute(f"{code}\n(root.parent / 'sample.png').write_bytes(b'other'); step()")
+    assert await list_stored(job, "1.a1") == {"last.pt"}
+    await job.stop_ranks()
+    await job.start(CheckpointId(1, 1))
+    await job.wait_for_training("{root}/last.pt")
+
+
+async def test_kill_inside_a_buffered_overwrite_brings_back_the_last_save(job: Job) -> None:
+    await job.launch(LOOP, shared=True, nodes=1, checkpoint_directory="")
+    await job.execute(f"{BUFFER}(root / 'last.pt').write_bytes(buffer.getvalue())")
+    saved = (job.roots[0] / "last.pt").read_bytes()
+    await job.execute(f"{BUFFER}file = open(root / 'last.pt', 'wb')")
+    assert await job.stop_ranks() == {CheckpointId(1, 1)}
+    await job.start(CheckpointId(1, 1))
+    await job.wait_for_training("{root}/last.pt")
+    assert (job.roots[0] / "last.pt").read_bytes() == saved
+
+
+async def test_restart_gets_the_path_of_the_newest_file_with_the_optimizer(job: Job) -> None:
+    config = {"shared": True, "nodes": 1, "checkpoint_directory": ""}
+    await job.launch(LOOP, **config)
+    await job.execute(
+        "step(); torch.save({'net': net.state_dict(), 'optimizer': optimizer.state_dict()}, root / 'full.tmp')\n"
+        "os.replace(root / 'full.tmp', root / 'full.pt')\n"
+        "step(); torch.save(net.state_dict(), root / 'best.pt'); torch.save(optimizer.state_dict(), root / 'adam.pt')"
+    )
+    assert CheckpointId(2, 1) in await job.stop_ranks()
+    await job.start(CheckpointId(2, 1))
+    await job.wait_for_training("{root}/full.pt")
+    await job.execute("assert os.environ['CIUIC_RESUME_STEP'] == '1'")
+    await job.execute("step(); torch.save(net.state_dict(), root / 'best.pt'); step()")
+    await job.wait_for_commit("3.a2")
+
+    job.create_pod(0, LOOP, **config)
+    shutil.rmtree(job.base / "shared")
+    await job.stop_ranks()
+    await job.start(CheckpointId(3, 2))
+    await job.wait_for_training("{root}/full.pt")
 
 
 async def test_save_is_followed_to_another_directory_but_not_to_a_volume(job: Job) -> None:
@@ -71,7 +122,7 @@ async def test_save_is_followed_to_another_directory_but_not_to_a_volume(job: Jo
     await job.launch(LOOP, shared=True, nodes=1, checkpoint_directory="", persistent_paths=(str(volume),))
     save = "step(); write('new/x'); torch.save(net.state_dict(), root / 'new/last.pt')\n"
     await job.execute(f"{save}shutil.move(root / 'new/last.pt', root); step()")
-    assert await list_stored(job, "1.a1") == {"last.pt"}
+    assert await list_stored(job, "1.a1") == {"last.pt", "new/x"}
 
     await job.execute(f"{save}shutil.move(root / 'new/last.pt', '{volume}'); step()")
     await job.execute(f"torch.save(net.state_dict(), '{volume}/best.pt'); step()")
@@ -82,19 +133,22 @@ async def test_save_is_followed_to_another_directory_but_not_to_a_volume(job: Jo
 async def test_restart_waits_only_for_the_newest_two_of_fifty_epochs(job: Job) -> None:
     config = {"shared": True, "nodes": 1, "checkpoint_directory": ""}
     await job.launch(LOOP, **config)
-    await job.execute(
-        "for epoch in range(1, 51):\n"
-        "    step(); padding = torch.ones(2**21 if epoch in (1, 48, 49, 50) else 1)\n"
-        "    torch.save({'net': net.state_dict(), 'epoch': epoch, 'padding': padding}, root / f'epoch-{epoch}.pt')\n"
-        "step()"
-    )
+    await job.execute("step()")
+    for first, last in ((1, 1), (2, 48), (49, 49), (50, 50)):  # Saves in quick succession make one checkpoint.
+        await job.execute(
+            f"for epoch in range({first}, {last + 1}):\n"
+            "    state = {'net': net.state_dict(), 'epoch': epoch}\n"
+            "    state['padding'] = torch.ones(2**21 if epoch in (1, 48, 49, 50) else 1)\n"
+            "    torch.save(state, root / f'epoch-{epoch}.pt'); step()"
+        )
+        await job.wait_for_commit(f"{last}.a1")
     assert len(await list_stored(job, "50.a1")) == 50
 
     job.create_pod(0, LOOP, **config)
     shutil.rmtree(job.base / "shared")
     await job.stop_ranks()
     await job.start(CheckpointId(50, 1))
-    await job.wait_for_training("")
+    await job.wait_for_training("{root}/epoch-50.pt")
     missing = {epoch for epoch in range(1, 51) if not (job.roots[0] / f"epoch-{epoch}.pt").exists()}
     assert missing == {1, 48}
     await job.execute("assert torch.load(root / 'epoch-1.pt')['epoch'] == 1; step()")

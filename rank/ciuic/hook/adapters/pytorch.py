@@ -20,6 +20,7 @@ from ciuic.ipc.checkpoint_directory import Scope
 
 from .. import state_digest, unwatched_saves
 from ..checkpoints import checkpoints
+from ..checkpoints.buffered_saves import buffered_saves
 from ..divergence import divergence
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, is_compiling, replace_argument, wrap
@@ -90,6 +91,7 @@ class _StepCounter:
         """Verify a resume and check the weights. PyTorch calls this before the step of any optimizer."""
         if is_compiling():
             return
+        buffered_saves.end_step()
         # With a closure, as in Lightning, the first backward pass is part of the step.
         if self._has_backward or get_argument(args, kwargs, 1, "closure") is not None:
             checkpoints.verification.begin_update(optimizer)
@@ -142,7 +144,10 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     if _is_new_file_of_script(path):
         path = path.name
     if not isinstance(path, (str, os.PathLike)):
-        return original(*args, **kwargs)
+        result = original(*args, **kwargs)
+        if isinstance(path, io.BytesIO):
+            buffered_saves.note_buffer(path, content)
+        return result
     with checkpoints.saving(path, Scope.FILES, names_directory=False, content=content):
         result = original(*args, **kwargs)
     if checkpoints.directories.has_unwatched_saves:

@@ -24,7 +24,8 @@ and knows only parts that come before it:
 - `resume` decides which training this is, and whether it may resume.
 - `loads` reports loads and their errors, and `verification` compares a resume with its save.
 - `saves` reports open and finished saves, and `nesting` hides those within another save.
-- `loop_saves` has a plain loop's save stored where the script puts it.
+- `loop_saves` has a plain loop's save stored where the script puts it. `buffered_saves.py` finds the files of one
+  that goes through a buffer, and reports them as an adapter does.
 - `unprotected_saves` reports the other saves that are lost with the pod, and `exports` finds an export's files.
 
 Invariants

@@ -6,7 +6,7 @@ There are three sets of directories, and each contains the one before it:
 - *Watched* directories add the mirrored working directory. The agent gets reports only about paths in them.
 - *Protected* directories add the persistent volumes.
 
-The files that `loop_saves.py` *claims* are watched too, but nothing else in their directories is.
+The files that `loop_saves.py` *claims* are watched too. The agent chooses the output directory around them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from ciuic.ipc.checkpoint_directory import list_stage_directories
+from ciuic.ipc.checkpoint_directory import choose_directory, list_stage_directories
 from ciuic.protocol.variables import DIRECTORY_ENV
 
 from ..patching import guarded
@@ -38,7 +38,7 @@ class Directories:
     def reset(self) -> None:
         self._discovered: tuple[str, ...] = ()
         self._claims: dict[str, str] = {}
-        """The directory that the agent watches for each claimed file, the oldest claim first."""
+        """The directory of each claimed file, the oldest claim first."""
 
     @property
     def has_unwatched_saves(self) -> bool:
@@ -64,7 +64,7 @@ class Directories:
         """Add a checkpoint directory around the resolved path of a save, unless the job or the stage has one."""
         if is_below(save, self._list_checkpoint_directories()):
             return
-        directory = resolve(_choose_directory(Path(save)))
+        directory = resolve(choose_directory(Path(save)))
         if os.environ.get(DIRECTORY_ENV) or self._stages.directory:
             return
         if not is_below(directory, self._list_checkpoint_directories()) and len(self._discovered) < MAX_ENTRIES:
@@ -88,8 +88,7 @@ class Directories:
             for path in released:
                 self._claims.pop(path, None)
             for path in paths:
-                directory = _choose_directory(Path(path))
-                self._claims[path] = str(directory.parent if directory == Path(path) else directory)
+                self._claims[path] = str(Path(path).parent)
             self._claims = dict(list(self._claims.items())[-MAX_WRITTEN:])
             self._record.update(directories=self._list_reported(), written=self.list_written_with(paths))
 
@@ -119,16 +118,3 @@ class Directories:
     def list_watched(self) -> list[str]:
         workspace = self._record.briefing.workspace
         return self._list_checkpoint_directories() + ([resolve(workspace)] if workspace else [])
-
-
-def _choose_directory(save: Path) -> Path:
-    """Return the directory in which the later saves are expected too. The job owns only what it writes there."""
-    directory = save
-    # The number in a directory's name may be a step, as in step-100/model.
-    for parent in list(save.parents)[:2]:
-        may_change = directory == save or any(map(str.isdecimal, directory.name))
-        is_usable = parent != parent.parent and (not parent.exists() or os.access(parent, os.W_OK))
-        if not may_change or not is_usable or os.path.ismount(directory):
-            break
-        directory = parent
-    return directory

@@ -2,7 +2,7 @@
 
 Scripts also use `torch.save` for caches and samples, in directories such as /tmp that hold anything. So only single
 files are *claimed*: a model or an optimizer, and what the script saves in the same step. A claim follows its file
-through a rename. The agent adds the small files beside it.
+through a rename. The agent adds the other files of the output directory around it.
 
 A job may already have a place for its checkpoints, such as `checkpoint.directory` or a volume to which the script moves
 its saves. A file elsewhere is then usually temporary, and is claimed only once the script has left an earlier one.
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from ..patching import get_argument, guarded, wrap
 from .directories import Directories
 from .paths import is_below, resolve_parent
 from .record import MAX_ENTRIES, Record
+from .resume_files import has_optimizer
 from .saves import Saves
 from .stages import Stages
 from .verification import Verification
@@ -53,7 +54,11 @@ class LoopSaves:
     def begin_save(self, path: str, content: object) -> None:
         """Claim the resolved path of a file that is about to be saved, if it belongs to the loop's checkpoint."""
         briefing = self._record.briefing
-        if not briefing.has_store or self._is_under_framework() or self._directories.is_in_protected_directory(path):
+        if self._is_under_framework() or is_below(path, self._directories.list_persistent()):
+            return
+        if self._directories.is_in_protected_directory(path):
+            self._follow_renames()
+        if not briefing.has_store or self._directories.is_in_protected_directory(path):
             return
         if self._step != self._stages.job_step:
             self._step = self._stages.job_step
@@ -73,9 +78,9 @@ class LoopSaves:
         return bool(self._record.observations.stages or self._record.briefing.stages) or self._stages.is_follower
 
     def _is_state(self, content: object) -> bool:
-        """A rank may save nothing but its shard of the optimizer."""
+        """Return whether `content` holds the model or the optimizer's state. One rank's optimizer shard counts too."""
         state = self._verification.state
-        return state.is_model(content) or (_has_optimizer(content) and state.is_training_state(content))
+        return state.is_model(content) or (has_optimizer(content) and state.is_training_state(content))
 
     def _is_place_of_checkpoints(self, path: str) -> bool:
         """Return whether the script keeps its checkpoints at a path, and not in another place that the job has."""
@@ -96,6 +101,9 @@ class LoopSaves:
         self._directories.claim(path, *filter(os.path.exists, self._unclaimed))
         self._unclaimed = []
         self._has_claimed_in_step = True
+        self._follow_renames()
+
+    def _follow_renames(self) -> None:
         if not self._follows_renames:
             self._follows_renames = True
             for owner, name in ((os, "rename"), (os, "replace"), (shutil, "move")):
@@ -112,6 +120,7 @@ class LoopSaves:
     def _follow_rename(self, source: Any, target: Any) -> None:
         """Move the claims of a file, or of the files in a directory. A file that is now on a volume needs none."""
         source, target = resolve_parent(os.fsdecode(source)), resolve_parent(os.fsdecode(target))
+        self._saves.rename_resume_files(source, target)
         moved = {path: target + path.removeprefix(source) for path in self._directories.list_claims_below(source)}
         if not moved:
             return
@@ -122,9 +131,3 @@ class LoopSaves:
         else:
             self._saves.rename_files(moved)
             self._directories.claim(*moved.values(), released=moved)
-
-
-def _has_optimizer(content: object, depth: int = 0) -> bool:
-    if not isinstance(content, Mapping) or depth > 1:
-        return False
-    return "param_groups" in content or any(_has_optimizer(item, depth + 1) for item in content.values())

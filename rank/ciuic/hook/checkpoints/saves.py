@@ -3,7 +3,8 @@
 A save is *open* from `begin` to `finish`, and several may be open at once if they are asynchronous. The agent *secures*
 a finished save by linking or copying its files. The next save waits for that, since it may overwrite or delete them.
 
-A plain loop may write its state with several calls, so those of one step are combined into one save.
+A plain loop may write its state with several calls, so those of one step are combined into one save. The agent skips
+those of its saves that follow each other closely, and nothing waits for these.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 
 from ciuic.ipc.attempt_directory import Fact, get_attempt_dir
 from ciuic.ipc.checkpoint_directory import Save, Scope
@@ -26,6 +26,7 @@ from .directories import Directories
 from .findings import Findings
 from .paths import PathLike, resolve
 from .record import MAX_ENTRIES, SAVE_TIMEOUT_SECONDS, Record
+from .resume_files import ResumeFiles
 from .stages import Stages
 from .verification import Verification
 
@@ -50,6 +51,7 @@ class Saves:
         self._step_at_last_save = 0
         self._has_unsecured_save = False
         """Whether the agent may have yet to link or copy the files of the last save."""
+        self._resume_files = ResumeFiles()
 
     @property
     def last(self) -> Save | None:
@@ -75,6 +77,15 @@ class Saves:
             self._record.wait_for_agent(SAVE_TIMEOUT_SECONDS)
             self._has_unsecured_save = False
 
+    def wait_for_previous_save(self) -> None:
+        """Wait until the last save is secured, unless the next file belongs to it or the agent skips it."""
+        save = self.last
+        if save is None or self._record.observations.open_saves:
+            return
+        is_same_step = self._stages.job_step == self._step_at_last_save
+        if save.scope is not Scope.FILES or not (is_same_step or Fact.SKIPS_SAVES.read(get_attempt_dir())):
+            self.wait_until_secured()
+
     # --- The beginning of a save ---
 
     def begin(self, path: str, *, names_directory: bool, content: object) -> None:
@@ -90,12 +101,13 @@ class Saves:
             self._directories.discover(path)
         if not self._directories.is_watched(path):
             return
-        if not self._record.observations.open_saves and self._has_previous_save_ended() and not is_background:
-            self.wait_until_secured()
+        if not is_background:
+            self.wait_for_previous_save()
         pending_files.wait_for_own_save()  # This save may have to carry it, as the best one.
         self._verification.read_state(content)
         is_state = names_directory or self._verification.state.is_training_state(content)
         with self._record.lock:
+            self._resume_files.begin_save(path, content if is_state else None, self._verification.state.is_model)
             observations = self._record.observations
             if is_state or self._is_in_saved_step():
                 step = self._stages.job_step or None
@@ -107,11 +119,6 @@ class Saves:
                 written=self._directories.list_written_with([path]),
             )
             self._step_at_last_save = self._stages.job_step
-
-    def _has_previous_save_ended(self) -> bool:
-        """Return whether there is a last save to which no further file can belong."""
-        save = self.last
-        return save is not None and (save.scope is not Scope.FILES or self._stages.job_step != self._step_at_last_save)
 
     def _is_in_saved_step(self) -> bool:
         """Return whether a plain loop has saved its state since its last step. Further files belong to that save."""
@@ -152,6 +159,7 @@ class Saves:
                 return
             begun = self._begun.get(path)
             open_saves = self._close(path)
+            self._resume_files.finish_save(path)
             still_open = {
                 "open_saves": open_saves,
                 "is_saving_state": bool(self._begun),
@@ -163,11 +171,9 @@ class Saves:
                 return
             job_step = None if step is None else self._stages.to_job_step(step)
             save = replace(begun, scope=scope, step=job_step, kept=tuple(map(resolve, kept)), later_saves=later_saves)
-            if not save.is_declared:
-                with suppress(OSError):
-                    save = replace(save, sizes_bytes=(Path(path).stat().st_size,))
             if scope is Scope.FILES and self.last is not None and self._is_in_saved_step():
                 save = _combine_saves(self.last, save)
+            save = self._resume_files.describe(save)
             save = replace(save, finished_at=time.monotonic(), defect=Finding(*defect) if defect else None)
             # If another save is open, the state has been read again for that one.
             digest = None if open_saves else self._verification.describe_state()
@@ -187,6 +193,14 @@ class Saves:
                 self._record.update(save=replace(save, path=moved.get(save.path, save.path) or paths[0], paths=paths))
             else:
                 self._record.update(save=None, digest=None)
+
+    def rename_resume_files(self, source: str, target: str) -> None:
+        """Follow the rename of a file or a directory, and report the new paths if the step of the save still lasts."""
+        with self._record.lock:
+            self._resume_files.rename(source, target)
+            save = self.last
+            if save is not None and self._is_in_saved_step() and self._resume_files.describe(save) != save:
+                self._record.update(save=self._resume_files.describe(save))
 
     @guarded
     def note_failure(self, path: PathLike) -> None:
@@ -211,4 +225,4 @@ def _combine_saves(first: Save, second: Save) -> Save:
     """Return the save that two calls in one step make. The first declared path names it."""
     save = second if second.is_declared and not first.is_declared else first
     paths = tuple(dict.fromkeys((*first.paths, *second.paths)))[:MAX_ENTRIES]
-    return replace(save, paths=paths, sizes_bytes=(*first.sizes_bytes, *second.sizes_bytes)[:MAX_ENTRIES])
+    return replace(save, paths=paths)

@@ -12,7 +12,7 @@ import itertools
 import os
 import tempfile
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
@@ -26,6 +26,8 @@ from tests.support.saving_job import SavingJob, Script
 
 SAVE_STEPS = (10, 20, 30)
 DECLARED = ("framework", "marker", "pattern")
+HOOKED = ("hook", "discovered")
+"""With the second, the job has no `checkpoint.directory`, and finds the output directory by the saves."""
 FIELDS = ("{step}", "{epoch}", "{batch}", "{parity}", "{loss:.2f}", "best", "log", "tmp", "_", "-7", ".pt", "模型")
 PROPERTY = settings(
     max_examples=int(os.environ.get("HYPOTHESIS_EXAMPLES", "60")),
@@ -65,14 +67,14 @@ class Program:
 
 PROGRAMS = st.builds(
     Program,
-    method=st.sampled_from((*DECLARED, "hook", "mirror")),
+    method=st.sampled_from((*DECLARED, *HOOKED, "mirror")),
     name=st.lists(st.sampled_from(FIELDS), max_size=4).map("".join),
     nodes=st.sampled_from((2, 1)),
     is_shared=st.booleans(),
     is_lasting=st.booleans(),
     write_seconds=st.sampled_from((3, 65, 600)),
     pause_seconds=st.sampled_from((3, 120)),
-)
+).map(lambda item: replace(item, is_shared=False, is_lasting=False) if item.method == "discovered" else item)
 
 
 @dataclass
@@ -92,6 +94,16 @@ class Run:
         job = self.job
         for pod in job.pods if self.program.method == "framework" else ():
             pod.script.report(reports_saves=True, is_stage_running=True, stages=(TrainingStage("1", "Test"),))
+        if self.program.method == "discovered":
+            # Only its first checkpoint shows that a directory is an output directory.
+            job.script.write("split.json", "early")
+            self.results["split.json"] = "early"
+            job.step(1)
+            job.report_directory()
+            for pod in job.pods:
+                with pod.script.saving("first.pt"):
+                    pod.script.write("first.pt")
+            job.step(2, 9)
         for step in SAVE_STEPS:
             job.step(step - 5)
             job.script.write("train.log", f"{step}\n", "a", keep_open=Access.APPEND)
@@ -128,16 +140,16 @@ class Run:
         if program.method == "framework":
             script.begin_save(program.name_save(step))
         for name in program.list_files(step, slot):
-            if program.method == "hook":
+            if program.method in HOOKED:
                 script.begin_save(name)
             script.write(name, f"{step} begin", keep_open=Access.WRITE)
             self.write_as_neighbor(name)
             self.job.wait(program.write_seconds)
             may_lack_part = slot > 0 and program.method != "mirror" and step != SAVE_STEPS[0]
-            self.is_provably_saving = may_lack_part or program.method in ("framework", "marker", "hook")
+            self.is_provably_saving = may_lack_part or program.method in ("framework", "marker", *HOOKED)
             yield
             script.write(name, " end", "a")
-            if program.method == "hook":
+            if program.method in HOOKED:
                 script.finish_save()
             self.job.wait(program.pause_seconds)
             self.is_provably_saving = may_lack_part or program.method in ("framework", "marker")
@@ -154,6 +166,7 @@ def start(program: Program, directory: str) -> Run:
         nodes=program.nodes,
         is_shared=program.is_shared,
         is_lasting=program.is_lasting,
+        is_discovered=program.method == "discovered",
         checkpoint_pattern=pattern,
         completion_marker=marker,
     )

@@ -19,7 +19,7 @@ from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.peers import transfer
 from ciuic_agent.peers.group import PodGroup
-from ciuic_agent.saves import attempt, disk, watcher
+from ciuic_agent.saves import attempt, disk, rules, watcher
 from ciuic_agent.saves.attempt import UNREACHABLE_PODS
 from ciuic_agent.saves.coordinator import SILENCE_SECONDS, Assignment
 from ciuic_agent.saves.plan import build_plan, open_stored
@@ -1127,6 +1127,7 @@ def test_keep_limits_the_numbered_saves_of_a_loop_or_says_that_it_cannot(tmp_pat
     save_state(job, 5, "best.pt")
     (job.script.root / "lowest-loss").symlink_to("epoch-2.pt")
     for epoch in range(1, 7):
+        job.wait(rules.LOOP_SAVE_SECONDS)
         save_state(job, 10 * epoch, f"epoch-{epoch}.pt")
     if pattern is None:
         assert len(job.read_stored()) == 8 and "does not limit the files epoch-*.pt" in list_findings(job)[0]
