@@ -16,18 +16,26 @@ from ciuic.protocol.units import format_bytes
 from ciuic.protocol.variables import DIRECTORY_ENV, RESUME_ENV, build_resume_variables, needs_declared_save
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
-from ciuic_agent.ranks.unprotected_saves import UnprotectedSaves
-from ciuic_agent.saves.coordinator import SILENCE_SECONDS, Assignment, Coordinator, Orders, Proposal, WatcherEndpoint
-from ciuic_agent.saves.databases import BACKUP_PAUSE_FACTOR, BACKUP_SECONDS
 from ciuic_agent.saves.disk import MAX_FILES, is_awaited
 from ciuic_agent.saves.periods import MAX_EARLY_BYTES, PeriodLog
-from ciuic_agent.saves.plan import RangeServer
-from ciuic_agent.saves.processes import ProcessObserver
-from ciuic_agent.saves.restore import JointRestore
-from ciuic_agent.saves.resume import ResumeObserver
+from ciuic_agent.saves.restore.joint import JointRestore
+from ciuic_agent.saves.restore.observer import ResumeObserver
+from ciuic_agent.saves.restore.plan import RangeServer
 from ciuic_agent.saves.resume_files import find_restored_file
-from ciuic_agent.saves.rules import UNKNOWN_VOLUME, Offer, View
-from ciuic_agent.saves.watcher import LARGE_MIRROR_BYTES, Watcher
+from ciuic_agent.saves.watch.completion import UNKNOWN_VOLUME, Offer, View
+from ciuic_agent.saves.watch.coordinator import (
+    SILENCE_SECONDS,
+    Assignment,
+    Coordinator,
+    Orders,
+    Proposal,
+    WatcherEndpoint,
+)
+from ciuic_agent.saves.watch.databases import BACKUP_PAUSE_FACTOR, BACKUP_SECONDS
+from ciuic_agent.saves.watch.parts import LARGE_MIRROR_BYTES
+from ciuic_agent.saves.watch.processes import ProcessObserver
+from ciuic_agent.saves.watch.unprotected import UnprotectedSaves
+from ciuic_agent.saves.watch.watcher import Watcher
 from ciuic_agent.threads import Worker
 from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.wire.agent_config import AgentConfig

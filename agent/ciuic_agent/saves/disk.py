@@ -2,13 +2,13 @@
 
 `checkpoint.directory` belongs to the job, and so does a stage's directory that was empty. Any other *discovered*
 directory may be a whole team's volume, so only the paths in it that the script's processes have written are ever
-listed, and in a plain loop's output directory those that `outputs.py` adds. The *workspace* of a job with `spec.code`
+listed, and in a plain loop's output directory those that `watch/outputs.py` adds. The *workspace* of a job with `spec.code`
 belongs to the job too, except for other mounts. It is on each pod's own disk, and may contain the checkpoint
 directories.
 
 Beside each directory, the job has a hidden one:
 
-<slot>/held/           links and copies; see `staging.py`
+<slot>/held/           links and copies; see `watch/staging.py`
 <slot>/*.json          the pod's `Journal` and the indexes of its parts, beside the first directory only
 <slot>/<id>.probe      an empty file by which the pods find out once whether they share the volume
 moved/<attempt>/       what a restart has moved aside
@@ -43,9 +43,9 @@ from ciuic.protocol.records import CheckpointId
 from ciuic_agent.host import get_host
 from ciuic_agent.interpreter import get_ready_marker
 from ciuic_agent.ranks.caches import list_own_caches
-from ciuic_agent.saves.file_policy import Evidence
 from ciuic_agent.saves.patterns import find_container, find_match, is_top_level, is_within, is_within_any
-from ciuic_agent.saves.rules import UNKNOWN_VOLUME
+from ciuic_agent.saves.restore.file_policy import Evidence
+from ciuic_agent.saves.watch.completion import UNKNOWN_VOLUME
 from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
 from ciuic_store.parts import DEFAULT_MODE, CheckpointPart, FileVersion, SaveRecord, read_version, read_version_and_mode
@@ -104,7 +104,7 @@ class Journal(msgspec.Struct, kw_only=True):
     """Those saves, and the others that are provably unfinished if the attempt ends now."""
     has_unfinished_save: bool = False
     files: dict[str, FileRecord] = {}
-    """The files that a restart might undo, as of the last scan. See `ownership.py`."""
+    """The files that a restart might undo, as of the last scan. See `evidence.py`."""
     has_ended: bool = False
     """Whether that scan has followed the end of the last process."""
     final_attempt: int = 0
@@ -171,7 +171,7 @@ class Disk:
         self.owned: set[str] = set()
         """The files that have changed during earlier attempts. On a disk that outlives the pod, that is no evidence."""
         self.output_directories: set[str] = set()
-        """The roots that are a plain loop's output directory. See `outputs.py`."""
+        """The roots that are a plain loop's output directory. See `watch/outputs.py`."""
         self.outputs: set[str] = set()
         """The files and subdirectories that the command has written in those, besides its saves."""
         self.is_no_output: _Filter = _keep_all

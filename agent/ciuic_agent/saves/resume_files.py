@@ -8,7 +8,7 @@ may be the same. Every pod gets these files before its ranks start.
 import os
 from collections.abc import Container, Sequence
 
-from ciuic_agent.saves.plan import RestorePlan
+from ciuic_agent.saves.restore.plan import RestorePlan
 from ciuic_store.parts import NO_STEP
 
 

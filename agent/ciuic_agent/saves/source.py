@@ -3,12 +3,12 @@
 Lifecycle of an attempt:
 
 1. `verify` lets the previous attempt take its last save, and lists the parts that this pod holds.
-2. `prepare` restores the selected checkpoint; see `restore.py`.
+2. `prepare` restores the selected checkpoint; see `restore/`.
 3. While the ranks run, `attempt.py` takes checkpoints. The uploader stores each pod's part, and between two checkpoints
    an *update* of it with the logs, results and deletions since. An update is no progress.
 4. When the last process has ended, a final update has the directories as they are. A pod that leaves waits for its
    upload. A restart in the same pod does not, and cancels it. The same holds for the results that follow it; see
-   `result_upload.py`.
+   `results/`.
 
 The event loop only reads attributes, which are replaced as a whole. It never takes the lock, since a volume can block.
 """
@@ -24,6 +24,8 @@ from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import BatchDigest
 from ciuic.protocol.records import CheckpointId, Finding
+from ciuic_agent.automatic_saves.collector import Collector
+from ciuic_agent.automatic_saves.requests import SaveRequester
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import (
     CheckpointSource,
@@ -35,16 +37,14 @@ from ciuic_agent.checkpoints.source import (
 )
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.attempt import MAX_NAMED_FILES, UPDATE_SECONDS, Attempt, name_files
-from ciuic_agent.saves.collector import Collector
 from ciuic_agent.saves.disk import Disk, find_state_dir
 from ciuic_agent.saves.patterns import find_container, is_within_any
 from ciuic_agent.saves.periods import PeriodLog
-from ciuic_agent.saves.plan import build_plan, open_stored
-from ciuic_agent.saves.requests import SaveRequester
-from ciuic_agent.saves.restore import JointRestore
-from ciuic_agent.saves.result_upload import ResultUpload
-from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
-from ciuic_agent.saves.watcher import Watcher
+from ciuic_agent.saves.restore.joint import JointRestore
+from ciuic_agent.saves.restore.plan import build_plan, open_stored
+from ciuic_agent.saves.results.upload import ResultUpload
+from ciuic_agent.saves.watch.staging import FINAL_UPDATE, StagingArea
+from ciuic_agent.saves.watch.watcher import Watcher
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import CheckpointUse, Directive

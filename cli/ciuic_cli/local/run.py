@@ -253,7 +253,7 @@ def _follow_move(run: Run, previous: RecordedJob) -> None:
     old_home = find_output_directory(previous.written)
     home = find_output_directory(run.body)
     if run.job.spec.command and old_home and home and (previous.has_moved or home != old_home):
-        from ciuic_agent.saves.relocation import relocate_records  # Most starts do not need this slow import.
+        from ciuic_agent.saves.restore.relocation import relocate_records  # Most starts do not need this slow import.
 
         old_project = previous.written["place"]["project"]
         project = run.body["place"]["project"]

@@ -7,7 +7,7 @@ import pytest
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing
-from ciuic_agent.saves.resume import find_load_failure
+from ciuic_agent.saves.restore.observer import find_load_failure
 from tests.support.processes.hooked import HookedAttempt
 
 PROGRAM = """

@@ -22,7 +22,7 @@ from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.host import POD
 from ciuic_agent.peers import heartbeat, parts, transfer
 from ciuic_agent.peers.group import PodGroup
-from ciuic_agent.saves.restore import JointRestore
+from ciuic_agent.saves.restore.joint import JointRestore
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, Listener
 from ciuic_store.backends.factory import open_store, parse_url

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from ciuic_agent.saves.ownership import LAST_WRITES_NS
+from ciuic_agent.saves.evidence import LAST_WRITES_NS
 from ciuic_api.names import LABEL_SLOT, SPARE
 from tests.support.checkpoint_files import write_file
 from tests.support.differential import actions

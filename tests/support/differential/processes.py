@@ -35,7 +35,7 @@ LATE_SECONDS = 40
 LATE_AGENT = """
 import os, time
 from ciuic_agent import bootstrap, main_loop
-from ciuic_agent.saves.restore import JointRestore
+from ciuic_agent.saves.restore.joint import JointRestore
 run = JointRestore.run
 def run_slowly(self, **options):
     run(self, **options)

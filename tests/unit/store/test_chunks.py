@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from ciuic.protocol.records import CheckpointId
-from ciuic_agent.saves.plan import open_stored
+from ciuic_agent.saves.restore.plan import open_stored
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.lineage import Attempt
 from ciuic_store import chunks

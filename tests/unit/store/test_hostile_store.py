@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import RestoreRefusedError
-from ciuic_agent.saves.confinement import PathSigner
-from ciuic_agent.saves.plan import build_plan, open_stored, place_files
+from ciuic_agent.saves.restore.confinement import PathSigner
+from ciuic_agent.saves.restore.plan import build_plan, open_stored, place_files
 from ciuic_api.wire.agent_config import AgentConfig, StoreConfig
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, Restore, Tier

@@ -19,13 +19,14 @@ from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.peers import transfer
 from ciuic_agent.peers.group import PodGroup
-from ciuic_agent.saves import attempt, disk, rules, watcher
+from ciuic_agent.saves import attempt, disk
 from ciuic_agent.saves.attempt import UNREACHABLE_PODS
-from ciuic_agent.saves.coordinator import SILENCE_SECONDS, Assignment
-from ciuic_agent.saves.plan import build_plan, open_stored
-from ciuic_agent.saves.processes import ProcessObserver
-from ciuic_agent.saves.rules import Offer, View, divide_files
-from ciuic_agent.saves.tracker import Access
+from ciuic_agent.saves.restore.plan import build_plan, open_stored
+from ciuic_agent.saves.watch import completion, parts
+from ciuic_agent.saves.watch.completion import Offer, View, divide_files
+from ciuic_agent.saves.watch.coordinator import SILENCE_SECONDS, Assignment
+from ciuic_agent.saves.watch.processes import ProcessObserver
+from ciuic_agent.saves.watch.tracker import Access
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import RangeReader
@@ -1109,7 +1110,7 @@ def test_database_and_its_journal_come_from_one_pod(tmp_path: Path, has_own: boo
 
 
 def test_large_mirror_names_its_largest_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watcher, "LARGE_MIRROR_BYTES", 1000)
+    monkeypatch.setattr(parts, "LARGE_MIRROR_BYTES", 1000)
     job = SavingJob(tmp_path)
     save_state(job, 10, size_bytes=5000)
     job.update_mirror()
@@ -1127,7 +1128,7 @@ def test_keep_limits_the_numbered_saves_of_a_loop_or_says_that_it_cannot(tmp_pat
     save_state(job, 5, "best.pt")
     (job.script.root / "lowest-loss").symlink_to("epoch-2.pt")
     for epoch in range(1, 7):
-        job.wait(rules.LOOP_SAVE_SECONDS)
+        job.wait(completion.LOOP_SAVE_SECONDS)
         save_state(job, 10 * epoch, f"epoch-{epoch}.pt")
     if pattern is None:
         assert len(job.read_stored()) == 8 and "does not limit the files epoch-*.pt" in list_findings(job)[0]

@@ -187,7 +187,7 @@ def test_order_of_fields_is_no_change() -> None:
 def test_records_of_the_saves_follow_a_run_to_its_new_place(
     change: str, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ciuic_agent.saves.relocation.relocate_records", relocate := Mock())
+    monkeypatch.setattr("ciuic_agent.saves.restore.relocation.relocate_records", relocate := Mock())
     uid = start(leaves=SAVED, name="job", store="s3://bucket", checkpoint_directory="out").job.uid
     if change == "move":
         project.rename(project.with_name("moved"))

@@ -6,7 +6,7 @@ import pytest
 
 from ciuic.hook.batch_digest import compute_checksum
 from ciuic.ipc.checkpoint_directory import BatchDigest
-from ciuic_agent.saves.resume import compare_batches
+from ciuic_agent.saves.restore.observer import compare_batches
 
 torch = pytest.importorskip("torch")
 

@@ -16,7 +16,7 @@ from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Scope, TrainingStage
 from ciuic.protocol.records import AutomaticResume, Finding
-from ciuic_agent.saves.resume import find_load_failure
+from ciuic_agent.saves.restore.observer import find_load_failure
 from ciuic_api.wire.messages import LoadFailure
 from tests.support.error_messages import MESSAGES
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from ciuic_agent.saves.patterns import Declarations, find_container, is_lock_file, is_within, is_within_any
-from ciuic_agent.saves.rules import PATIENCE_SECONDS, QUIET_SECONDS, Changes, DeclaredSave
+from ciuic_agent.saves.watch.completion import PATIENCE_SECONDS, QUIET_SECONDS, Changes, DeclaredSave
 from ciuic_store.parts import NO_STEP, SAMPLE_BYTES, FileEntry, FileRole, FileVersion, read_sample, read_version
 
 VOLATILE_CHANGES = 3

@@ -11,8 +11,7 @@ import logging
 import math
 import os
 import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -20,34 +19,32 @@ from msgspec.structs import replace
 from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Save, Scope, TrainingStage, list_stage_directories
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import FAILURES, Ending
-from ciuic_agent.saves import file_policy, ownership, rules
-from ciuic_agent.saves.confinement import PathSigner
-from ciuic_agent.saves.coordinator import Assignment, Orders, Proposal
-from ciuic_agent.saves.databases import DatabaseBackups
-from ciuic_agent.saves.directories import remove_empty_directories
-from ciuic_agent.saves.disk import Disk, find_largest_directory, is_awaited
-from ciuic_agent.saves.file_policy import Evidence
-from ciuic_agent.saves.outputs import Outputs
-from ciuic_agent.saves.patterns import Declarations, find_container, is_within, is_within_any, list_ancestors
+from ciuic_agent.saves.disk import Disk, is_awaited
+from ciuic_agent.saves.evidence import continue_records, judge_tracked_file, record_files
+from ciuic_agent.saves.patterns import Declarations, find_container, is_within_any, list_ancestors
 from ciuic_agent.saves.periods import PeriodLog
-from ciuic_agent.saves.plan import RestorePlan
-from ciuic_agent.saves.processes import Activity, ProcessObserver
+from ciuic_agent.saves.restore import file_policy
+from ciuic_agent.saves.restore.file_policy import Evidence
+from ciuic_agent.saves.restore.plan import RestorePlan
+from ciuic_agent.saves.restore.preparer import remove_empty_directories
 from ciuic_agent.saves.resume_files import choose_resume_files
-from ciuic_agent.saves.rules import DeclaredSave, Offer, View
-from ciuic_agent.saves.staging import StagingArea
-from ciuic_agent.saves.tracker import Listing, Scan, Tracker
+from ciuic_agent.saves.watch import completion
+from ciuic_agent.saves.watch.completion import DeclaredSave, Offer, View
+from ciuic_agent.saves.watch.coordinator import Assignment, Orders, Proposal
+from ciuic_agent.saves.watch.databases import DatabaseBackups
+from ciuic_agent.saves.watch.outputs import Outputs
+from ciuic_agent.saves.watch.parts import PartBuilder
+from ciuic_agent.saves.watch.processes import Activity, ProcessObserver
+from ciuic_agent.saves.watch.staging import StagingArea
+from ciuic_agent.saves.watch.tracker import Listing, Scan, Tracker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Directive
 from ciuic_store.parts import (
-    DEFAULT_MODE,
-    NO_CHECKPOINT,
     CheckpointPart,
     FileEntry,
     FileRole,
     SaveKind,
     SaveRecord,
-    list_older_numbered_saves,
-    mask_numbers,
 )
 
 logger = logging.getLogger(__name__)
@@ -59,7 +56,6 @@ COLLECT_SECONDS = 5.0
 MAX_DELETED = 64
 MAX_OLDER_DIGESTS = 2
 MAX_ATTEMPTS_WITH_BATCHES = 8
-LARGE_MIRROR_BYTES = 2 * 1024**3
 
 
 @dataclasses.dataclass
@@ -99,7 +95,6 @@ class Watcher:
         self._clock = clock
         self.attempt = directive.attempt
         self.slot = directive.slot
-        self._signer = PathSigner(directive.path_key, config.project)
         self._started_ns = time.time_ns()
         known = {path: file.entry for path, file in plan.files.items() if file.is_own} if plan else {}
         self._declarations = Declarations(config.checkpoint_pattern, config.completion_marker, disk.journal.roots)
@@ -107,7 +102,7 @@ class Watcher:
         self.tracker = Tracker(self._declarations, disk.list_files(), owned, known)
         self.backups = DatabaseBackups(disk, staging, self.tracker)
         self._first_modes = disk.modes
-        ownership.continue_records(disk, self.tracker)
+        continue_records(disk, self.tracker)
         self.tracker.unfetched = disk.journal.unfetched
         self.stages = {stage.identity: stage for stage in plan.stages} if plan else {}
         self.outputs = Outputs(config, disk, periods)
@@ -118,7 +113,7 @@ class Watcher:
         self.name = plan.name if plan else ""
         self._kept: Sequence[str] = plan.list_kept() if plan else ()
         self._digests = plan.list_own_digests(self.slot) if plan else ()
-        self._keep = directive.keep
+        self._parts = PartBuilder(config, directive, disk, self.tracker, self._declarations, lambda: self.members)
         self.unlimited_save = ""
         """The name, with `#` for its numbers, of undeclared saves that the store has more of than `keep` allows."""
         self.large_directory = ""
@@ -148,12 +143,12 @@ class Watcher:
     @property
     def members(self) -> tuple[int, ...]:
         """The pods that are known to share this pod's volume."""
-        return rules.list_members(self.orders.volumes, self.slot) if self.orders.volumes else (self.slot,)
+        return completion.list_members(self.orders.volumes, self.slot) if self.orders.volumes else (self.slot,)
 
     @property
     def has_own_disk(self) -> bool:
         volumes = self.orders.volumes
-        return bool(volumes) and not {None, rules.UNKNOWN_VOLUME} & set(volumes) and len(self.members) == 1
+        return bool(volumes) and not {None, completion.UNKNOWN_VOLUME} & set(volumes) and len(self.members) == 1
 
     # --- Polling ---
 
@@ -247,7 +242,7 @@ class Watcher:
         names = {name for save in matches for name in save.names}
         declared = tracker.list_declared(names, self.name)
         delayed = sorted(names & tracker.delayed)
-        report = rules.select_report(reports, before.reporters)
+        report = completion.select_report(reports, before.reporters)
         changes = tracker.describe_changes(tracker.select_save([*declared, *(report.paths if report else ())]))
         has_seen_save = self.newest is not None and self.newest.kind > SaveKind.MIRRORED
         self._update_journal(reports, [*declared, *delayed])
@@ -422,7 +417,7 @@ class Watcher:
         for match in matches:
             if any(is_within_any(path, match.names) for path in activity.open_saves):
                 saves.update(match.names)
-        is_reported = self._config.nodes == 1 and rules.select_report(reports, activity.reporters) is not None
+        is_reported = self._config.nodes == 1 and completion.select_report(reports, activity.reporters) is not None
         for report in reports if self.ending is not Ending.SUCCEEDED else ():
             is_unfinished = not is_reported
             if report.scope is Scope.FILES:
@@ -437,7 +432,7 @@ class Watcher:
             saves |= {path for path, role in overwritten if role is FileRole.SAVE or not self._disk.is_persistent(path)}
             saves |= self._new_directories & list_ancestors(saves | journal.torn)
         journal.unfinished = (saves | journal.torn) - journal.roots.keys()
-        ownership.record_files(self._disk, self.tracker, unmarked, decides_for_volume=self.slot == self.members[0])
+        record_files(self._disk, self.tracker, unmarked, decides_for_volume=self.slot == self.members[0])
 
     def _record_batches(self) -> None:
         """Keep the digests of the batches after this attempt's saves. They are known only once the save is complete."""
@@ -456,7 +451,7 @@ class Watcher:
             logger.info("deleting this pod's part of %s, because the script has deleted it in pod 0", path)
             del self._disk.journal.saves[path]
             for file, version in self._disk.list_below(path).items():
-                evidence = ownership.judge_tracked_file(self._disk, self.tracker, file)
+                evidence = judge_tracked_file(self._disk, self.tracker, file)
                 has_changed = version.modified_ns > save.modified_ns
                 if self._disk.journal.copies.get(file) == version:
                     evidence = Evidence.WRITTEN
@@ -502,12 +497,12 @@ class Watcher:
             if save.may_be_torn:  # A script that rejects this save must find the one before it in every pod.
                 kept += self._list_last_whole_save()
             record = SaveRecord(SaveKind.DECLARED, proposal.checkpoint, 0)
-            files = self._drop_replaced_saves(files, [*paths, *kept], dict.fromkeys(paths, record))
+            files = self._parts.drop_replaced_saves(files, [*paths, *kept], dict.fromkeys(paths, record))
             digests = self._collect_digests(proposal, files)
             self.candidate = _Candidate(proposal, self._list_reports(), paths, files, stages, kept, digests)
             has_bytes = any(files[path].version.size_bytes for path in saved)
             has_save = save.kind is SaveKind.MIRRORED or save.may_be_torn or has_bytes
-            if len(rules.list_members(proposal.volumes, self.slot)) == 1:
+            if len(completion.list_members(proposal.volumes, self.slot)) == 1:
                 return Offer(view=self.view, has_save=has_save)
             part = self._get_own_part()
             previous = {part.get_path(name): entry.version for name, entry in part.files.items()} if part else {}
@@ -542,7 +537,7 @@ class Watcher:
             part = self._describe_part(candidate, own)
             # Only the second save shows whether the script overwrites its files, unless a declared name has the step.
             is_unknown = self.newest is None or self.newest.kind < part.kind
-            may_repeat = is_unknown and part.script_step not in rules.list_numbers([part.name])
+            may_repeat = is_unknown and part.script_step not in completion.list_numbers([part.name])
             overwritten = {name for name in own if may_repeat or disk.expand(name) in self.tracker.known}
             if self._staging.hold(part, overwritten):
                 candidate.part = part
@@ -563,7 +558,7 @@ class Watcher:
         self.newest = part
         is_of_loop = part.observed_step is not None and part.kind is not SaveKind.FRAMEWORK
         if is_of_loop and not self._disk.is_persistent(part.root):
-            self._skips_saves_until = self._clock() + rules.LOOP_SAVE_SECONDS
+            self._skips_saves_until = self._clock() + completion.LOOP_SAVE_SECONDS
         self.name = part.name and str(Path(part.root, part.name))
         self.stages = candidate.stages
         self._kept = candidate.kept
@@ -572,7 +567,7 @@ class Watcher:
         journal.newest = part.checkpoint
         journal.is_refilled = False
         journal.unused = set()
-        self.unlimited_save = self._find_unlimited_save(candidate.files)
+        self.unlimited_save = self._parts.find_unlimited_save(candidate.files)
         place = self.name or part.root
         reason = candidate.proposal.save.reason
         logger.info("found checkpoint %s in %s, because %s", part.checkpoint, place, reason)
@@ -582,45 +577,6 @@ class Watcher:
     def _get_own_part(self) -> CheckpointPart | None:
         local = self._staging.parts.get(self.newest.checkpoint) if self.newest else None
         return local.part if local else None
-
-    @property
-    def _stores_older_saves(self) -> bool:
-        """A persistent volume keeps them by itself, and `checkpoint.keep` is the user's limit for the store."""
-        return self._keep.follows_script and len(self.members) == 1 and not self._disk.is_persistent(self._disk.base)
-
-    def _drop_replaced_saves(
-        self, files: dict[str, FileEntry], kept: Sequence[str], new_saves: dict[str, SaveRecord]
-    ) -> dict[str, FileEntry]:
-        """Leave out the older saves that the store need not keep, unless a link such as `best` leads to them.
-
-        These are those of a framework, such as `checkpoint-100`, and with `keep` also a loop's `epoch-3.pt`.
-        """
-        if self._stores_older_saves:
-            return files
-        saves = self._disk.journal.saves
-        replaced = {path for path, save in saves.items() if save.kind is SaveKind.FRAMEWORK}
-        if not self._keep.follows_script:
-            declared = {path: save for path, save in saves.items() if save.kind is SaveKind.DECLARED}
-            replaced |= list_older_numbered_saves(declared | new_saves, self._keep.last)
-        targets = (os.path.realpath(path) for path, entry in files.items() if entry.version.link)
-        replaced -= {find_container(target, replaced) for target in targets}
-        remaining = {}
-        for path, entry in files.items():
-            save = find_container(path, replaced)
-            if save is None or entry.version.modified_ns > saves[save].modified_ns or is_within_any(path, kept):
-                remaining[path] = entry
-        return remaining
-
-    def _find_unlimited_save(self, files: dict[str, FileEntry]) -> str:
-        """Undeclared files such as `fold-3.pt` may be results, so `keep` must not remove them."""
-        if self._keep.follows_script:
-            return ""
-        declared = {path for path, save in self._disk.journal.saves.items() if save.kind >= SaveKind.DECLARED}
-        steps: dict[str, set[int]] = {}
-        for path, entry in files.items():
-            if entry.role.is_saved and find_container(path, declared) is None:
-                steps.setdefault(mask_numbers(self._disk.shorten(path)), set()).add(entry.step)
-        return min((name for name in steps if len(steps[name]) > self._keep.last), default="")
 
     def _assign_to_stage(self, proposal: Proposal) -> dict[str, TrainingStage]:
         """Return all stages so far, with a declared save as the newest checkpoint of the last one."""
@@ -662,7 +618,7 @@ class Watcher:
         paths = set(saved) if save.kind is SaveKind.OBSERVED else set(candidate.paths) - disk.journal.roots.keys()
         # Without a stage, the script itself has reported the save, and may need the older ones.
         kind = save.kind if proposal.stages else min(save.kind, SaveKind.DECLARED)
-        is_stored_while_kept = kind is SaveKind.FRAMEWORK and self._stores_older_saves
+        is_stored_while_kept = kind is SaveKind.FRAMEWORK and self._parts.stores_older_saves
         record = SaveRecord(kind, proposal.checkpoint, max(saved.values(), default=0), is_stored_while_kept)
         # A save that only other pods have gets no time, so that its absence here does not count as a deletion.
         present = saved.keys() | list_ancestors(saved)
@@ -671,15 +627,15 @@ class Watcher:
         }
         offset = proposal.stages[-1].offset if proposal.stages and proposal.is_of_stage else 0
         part = replace(
-            self._describe_empty_part(),
+            self._parts.describe_empty_part(),
             checkpoint=proposal.checkpoint,
             token=proposal.token,
             kind=save.kind,
             name=save.name,
-            slots=rules.list_members(proposal.volumes, self.slot),
+            slots=completion.list_members(proposal.volumes, self.slot),
             saves={disk.shorten(path): item for path, item in saves.items()},
             kept=tuple(map(disk.shorten, candidate.kept)),
-            prefers_newest=self.activity.uses_ray or rules.UNKNOWN_VOLUME in proposal.volumes,
+            prefers_newest=self.activity.uses_ray or completion.UNKNOWN_VOLUME in proposal.volumes,
             stages=tuple(candidate.stages.values()),
             is_confirmed=save.is_confirmed,
             may_be_torn=save.may_be_torn,
@@ -689,65 +645,7 @@ class Watcher:
             excess_steps=proposal.excess_steps,
             digests=candidate.digests,
         )
-        return self._fill_part(part, files, candidate.files)
-
-    def _fill_part(self, part: CheckpointPart, files: dict[str, FileEntry], on_volume: Iterable[str]) -> CheckpointPart:
-        """Give a part its files by name, with the facts that a restore needs about them.
-
-        `on_volume` has the paths of the files that all pods on the volume store.
-        """
-        disk = self._disk
-        listing = self.tracker.scan.listing
-        entries = {}
-        for name, entry in sorted(files.items()):
-            path = part.get_path(name)
-            entries[name] = replace(entry, mode=disk.modes.get(path, DEFAULT_MODE)) if path in listing else entry
-        paths = map(part.get_path, files) if disk.inputs else ()
-        unlisted = disk.inputs.keys() - listing.keys()
-        part = replace(
-            part,
-            files=entries,
-            directories=self._list_directories(on_volume, is_final=part.is_final),
-            deleted_inputs={path: disk.inputs[path] for path in sorted(unlisted) if not os.path.lexists(path)},
-            marks=disk.journal.marks,
-            workspace=disk.workspace,
-            replaced_inputs={path: disk.inputs[path] for path in paths if path in disk.inputs},
-            unused=tuple(disk.journal.unused) if part.token == NO_CHECKPOINT else (),
-        )
-        return self._signer.sign_part(part, disk.journal.roots)
-
-    def _list_directories(self, paths: Iterable[str], *, is_final: bool) -> dict[str, int]:
-        """Return the directories with their modes that have one of some files, or that have no file at all.
-
-        One with only the job's inputs is left out, and so is that of a save that is left out or has just begun.
-        """
-        disk = self._disk
-        needed = list_ancestors([*paths, *self.tracker.list_unstorable()])
-        occupied = list_ancestors(self.tracker.scan.listing)
-        directories = {}
-        for path, mode in sorted(disk.directories.items()):
-            save = find_container(path, disk.journal.unfinished) or find_container(path, disk.journal.saves)
-            if save is None and not is_final:
-                save = self._declarations.find_entry(path)
-            is_empty = path not in occupied and (save is None or save in needed)
-            is_own_duty = self.slot == self.members[0] or disk.is_apart(path)
-            if is_own_duty and (path in needed or is_empty):
-                directories[path] = mode
-        return directories
-
-    def _describe_empty_part(self) -> CheckpointPart:
-        return CheckpointPart(
-            checkpoint=CheckpointId(0, self.attempt),
-            token=NO_CHECKPOINT,
-            kind=SaveKind.MIRRORED,
-            root=self._disk.base,
-            name="",
-            slots=self.members,
-            nodes=self._config.nodes,
-            world_size=self._config.nodes * self._config.ranks_per_node,
-            files={},
-            has_discovered_root=self._disk.is_discovered(self._disk.base),
-        )
+        return self._parts.fill_part(part, files, candidate.files)
 
     # --- Updates ---
 
@@ -766,54 +664,22 @@ class Watcher:
                 files = self.backups.substitute(files)
                 files = {path: files[path] for path in files if find_container(path, self._new_directories) is None}
             self.tracker.previous = files
-            base = self._describe_empty_part()
+            base = self._parts.describe_empty_part()
             if self.newest is not None:
                 base = own or replace(self.newest, slots=base.slots, nodes=base.nodes, world_size=base.world_size)
             base = replace(base, is_final=is_final, final_attempt=disk.journal.final_attempt if is_final else 0)
             kept = [self.name or base.root, *self._kept]
-            files = on_volume = self._drop_replaced_saves(files, kept, {})
+            files = on_volume = self._parts.drop_replaced_saves(files, kept, {})
             if len(self.members) > 1:
-                files = self._select_share(files, own, is_final=is_final)
-            self.large_directory = self._find_large_directory(files)
+                files = self._parts.select_share(files, own, is_final=is_final)
+            self.large_directory = self._parts.find_large_directory(files, self.activity.written)
             if base.root in disk.journal.roots:
                 files = {path.removeprefix(f"{base.root}/"): entry for path, entry in files.items()}
-            return self._fill_part(base, files, on_volume)
+            return self._parts.fill_part(base, files, on_volume)
 
     def _list_final_files(self) -> dict[str, FileEntry]:
         journal = self._disk.journal
         return self.tracker.describe_final_update(list(journal.unfinished), restores_save=journal.has_unfinished_save)
-
-    def _find_large_directory(self, files: dict[str, FileEntry]) -> str:
-        """A dataset or an environment would be stored once for each pod, and be fetched by each new one."""
-        disk = self._disk
-        saves = {*disk.journal.saves, *self.activity.written}
-        if not disk.output_directories:  # There, a restore also puts all other files into `written`.
-            saves |= disk.journal.written
-        sizes = Counter[str]()
-        for path, entry in files.items():
-            if find_container(path, saves) is None:
-                sizes[path.rpartition("/")[0]] += entry.version.size_bytes
-        if sizes.total() <= LARGE_MIRROR_BYTES:
-            return ""
-        root = disk.find_root(max(sizes, key=sizes.__getitem__)) or disk.base
-        return find_largest_directory(root, {path: size for path, size in sizes.items() if is_within(path, root)})
-
-    def _select_share(
-        self, files: dict[str, FileEntry], own: CheckpointPart | None, *, is_final: bool
-    ) -> dict[str, FileEntry]:
-        """Return what this pod stores of a shared volume, which outlives its pods and needs only the final update.
-
-        Each pod keeps its share of the checkpoint, and the first one adds the changes.
-        """
-        share = {own.get_path(name): entry for name, entry in own.files.items()} if own else {}
-        is_first = is_final and self.slot == self.members[0]
-        selected = {path: entry for path, entry in share.items() if path in files or not is_final}
-        for path, entry in files.items():
-            known = self.tracker.known.get(path)
-            is_changed = own is None or known is None or known.version != entry.version
-            if self._disk.is_apart(path) or (is_first and is_changed):
-                selected[path] = entry
-        return selected
 
     def close(self) -> None:
         """Hand over to the next attempt."""

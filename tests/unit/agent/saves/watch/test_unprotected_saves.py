@@ -11,7 +11,7 @@ from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Observations, Scope
 from ciuic.protocol.variables import DIRECTORY_ENV
-from ciuic_agent.ranks.unprotected_saves import MOVE_SECONDS, UnprotectedSaves
+from ciuic_agent.saves.watch.unprotected import MOVE_SECONDS, UnprotectedSaves
 
 torch = pytest.importorskip("torch")
 

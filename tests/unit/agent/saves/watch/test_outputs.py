@@ -5,8 +5,9 @@ import os
 import pytest
 
 from ciuic_agent.checkpoints.source import Ending
-from ciuic_agent.saves import disk, outputs
+from ciuic_agent.saves import disk
 from ciuic_agent.saves.resume_files import choose_resume_files
+from ciuic_agent.saves.watch import outputs
 from tests.support.checkpoint_files import write_file
 from tests.support.saving_job import SavingJob, list_findings
 

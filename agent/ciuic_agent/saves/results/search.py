@@ -2,7 +2,7 @@
 
 The search covers the working directory, the paths in the command's arguments, a plain loop's output directories, and
 the saves that the hook has reported. What the command has written there is a result, unless it is data or
-`result_filter.py` rules it out.
+`exclusions.py` rules it out.
 
 Only early files (see `periods.py`) can be data. They are judged within a *top directory*, which is a place of the
 search. The working directory and /tmp hold unrelated things, so each of their subdirectories is a top directory, and
@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
-from ciuic_agent.saves import result_filter
+from ciuic_agent.saves import exclusions
 from ciuic_agent.saves.patterns import find_container, find_match, is_within, list_ancestors
 from ciuic_agent.saves.periods import MAX_EARLY_BYTES, Period, is_early, is_written
 from ciuic_store.backends.transfers import TransferCanceledError
@@ -182,7 +182,7 @@ class Search:
                 early.note_later_file(path)
         for path in sorted(early.select(findings.omitted)):
             self._check_need()
-            if not result_filter.is_secret_file(path):
+            if not exclusions.is_secret_file(path):
                 _add_file(findings, path)
             else:  # A login writes such a file, so it deserves no warning.
                 findings.omitted.add(Cause.DATA, _make_printable(path))
@@ -194,7 +194,7 @@ class Search:
 
     def _walk(self, omitted: Omissions) -> Iterator[tuple[str, os.stat_result]]:
         """Yield each file of the places once. Those near the top come first, so that a dataset cannot hide them."""
-        foreign_paths = result_filter.list_foreign_paths()
+        foreign_paths = exclusions.list_foreign_paths()
         places = {place.path: place for place in sorted(self.places)}  # Of two with one path, the recursive one stays.
         pending = deque((place, path) for path, place in places.items() if not self._is_covered(path))
         seen: set[str] = set()  # A file is met twice only if it is a place, or in one that is not recursive.
@@ -222,7 +222,7 @@ class Search:
                         seen.add(path)
                 elif not place.is_recursive or (path in places and places[path].is_recursive):
                     continue
-                elif not result_filter.is_skipped_directory(path, foreign_paths):
+                elif not exclusions.is_skipped_directory(path, foreign_paths):
                     pending.append((place, path))
                 elif path not in places and self._is_new_hidden_directory(path, status):
                     omitted.add(Cause.HIDDEN, _make_printable(path))
@@ -231,7 +231,7 @@ class Search:
         return find_container(path, self.covered) is not None
 
     def _is_new_hidden_directory(self, path: str, status: os.stat_result) -> bool:
-        is_hidden = posixpath.basename(path).startswith(".") and not result_filter.is_within_tool_directory(path)
+        is_hidden = posixpath.basename(path).startswith(".") and not exclusions.is_within_tool_directory(path)
         return is_hidden and is_written(status.st_ctime_ns, self.periods)
 
     def _list_entries(self, path: str, omitted: Omissions) -> Iterator[str]:
@@ -262,7 +262,7 @@ def _add_file(findings: Findings, path: str) -> bool:
         return False
     if _make_printable(path + version.link) != path + version.link:  # An index can only hold UTF-8.
         cause = Cause.ENCODING
-    elif result_filter.is_secret_file(path):
+    elif exclusions.is_secret_file(path):
         cause = Cause.CREDENTIAL_NAME if has_credential_name(path.lstrip("/")) else Cause.CORE_DUMP
     elif not version.link and not os.access(path, os.R_OK):
         cause = Cause.UNREADABLE

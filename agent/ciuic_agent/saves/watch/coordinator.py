@@ -1,7 +1,7 @@
 """Makes one checkpoint of the files in all pods.
 
 It runs in slot 0, and calls the other pods over the agents' connections. Each `poll` sends the current `Orders` and
-gets each pod's `View` back. When `rules.py` finds a complete save:
+gets each pod's `View` back. When `completion.py` finds a complete save:
 
 1. Each pod lists its files again and *offers* them. The save must still be complete with these fresh views.
 2. The files of a shared volume are divided, and each pod *holds* its part.
@@ -24,8 +24,8 @@ from msgspec.structs import replace
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import Ending
-from ciuic_agent.saves import rules
-from ciuic_agent.saves.rules import CompleteSave, Offer, Settings, View
+from ciuic_agent.saves.watch import completion
+from ciuic_agent.saves.watch.completion import CompleteSave, Offer, Settings, View
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.parts import CheckpointPart, FileEntry, SaveKind
@@ -143,7 +143,7 @@ class Coordinator:
         self._direct(views)
         is_current = all(view.concluded == before.concluded for view in views)
         has_probed = not self.orders.root or (self.orders.probes == before.probes and None not in self.orders.volumes)
-        if is_current and has_probed and rules.have_heard_of_delays(views):
+        if is_current and has_probed and completion.have_heard_of_delays(views):
             save = self._find_save(views)
             if save is not None:
                 proposal = self._propose(save, views)
@@ -173,7 +173,7 @@ class Coordinator:
 
     def _order_final_updates(self) -> None:
         written = tuple({path for view in self._views for path in view.written})
-        unfinished = tuple(sorted(rules.list_unfinished(self._views)))
+        unfinished = tuple(sorted(completion.list_unfinished(self._views)))
         self.orders = replace(self.orders, written=written, unfinished=unfinished, is_final=True, is_agreed=True)
 
     def give_up(self) -> None:
@@ -208,7 +208,7 @@ class Coordinator:
             upload=upload,
             stored=stored,
             deleted=deleted,
-            delayed=tuple(sorted(rules.list_delayed(views))),
+            delayed=tuple(sorted(completion.list_delayed(views))),
             lacks_pod=False,
         )
 
@@ -217,13 +217,14 @@ class Coordinator:
         is_due = self._clock() >= self._mirror_at or any(view.ending for view in views)
         may_mirror = is_due and not self._sees_saves and not self._has_mirrored_end
         declares_saves = self._has_declared or bool(config.checkpoint_pattern)
-        save = rules.find_complete_save(views, Settings(declares_saves, bool(config.completion_marker), may_mirror))
+        settings = Settings(declares_saves, bool(config.completion_marker), may_mirror)
+        save = completion.find_complete_save(views, settings)
         if save is None:
             return None
         if save.kind is SaveKind.FRAMEWORK and save.step is not None and save.step <= self._reported_step:
             return replace(save, kind=None, reason="it repeats an earlier stage")
-        literals = rules.list_numbers(filter(None, (config.checkpoint_pattern, config.completion_marker)))
-        named = [number for number in rules.list_numbers([save.name]) if number not in literals]
+        literals = completion.list_numbers(filter(None, (config.checkpoint_pattern, config.completion_marker)))
+        named = [number for number in completion.list_numbers([save.name]) if number not in literals]
         if save.step is None and len(named) == 1:
             return replace(save, step=named[0])
         return save
@@ -240,10 +241,10 @@ class Coordinator:
             logger.info("the save %s is no checkpoint, because %s", save.name or "of the script", reason)
             return True
 
-        volumes = {rules.list_members(proposal.volumes, slot) for slot in range(len(offers))}
+        volumes = {completion.list_members(proposal.volumes, slot) for slot in range(len(offers))}
         assignments: dict[int, Assignment] = {}
         for members in volumes:
-            files = rules.divide_files({slot: offers[slot] for slot in members}) if len(members) > 1 else None
+            files = completion.divide_files({slot: offers[slot] for slot in members}) if len(members) > 1 else None
             unfinished = frozenset(name for slot in members for name in offers[slot].unfinished)
             for slot in members:
                 assignments[slot] = Assignment(proposal.token, files, unfinished - offers[slot].unfinished)

@@ -5,7 +5,7 @@ fetches parts of those for which an adapter can tell what it needs. Outside the 
 own files and those of pod 0.
 
 A plan has the paths that the store has named. It must pass `confinement.confine_plan` before anything is written.
-`directories.py` then decides which of the files in the script's directories make way for it.
+`preparer.py` then decides which of the files in the script's directories make way for it.
 """
 
 import os
@@ -34,7 +34,7 @@ from ciuic_agent.saves.patterns import (
     is_within,
     is_within_any,
 )
-from ciuic_agent.saves.relocation import relocate_stored
+from ciuic_agent.saves.restore.relocation import relocate_stored
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import run_concurrently

@@ -23,13 +23,14 @@ from typing import NamedTuple
 import msgspec
 
 from ciuic.protocol.records import CheckpointId
-from ciuic_agent.saves import file_policy, ownership
 from ciuic_agent.saves.disk import Disk, keep_directory_time, move_file
-from ciuic_agent.saves.file_policy import Action, Evidence, File, Restart
+from ciuic_agent.saves.evidence import MAX_POINTER_BYTES, find_evidence, find_unfinished_files, settle_records
 from ciuic_agent.saves.patterns import Declarations, find_container, is_pointer, is_within
-from ciuic_agent.saves.plan import RestoredFile, RestorePlan, create_files
-from ciuic_agent.saves.staging import StagingArea
-from ciuic_agent.saves.tracker import has_been_appended_to
+from ciuic_agent.saves.restore import file_policy
+from ciuic_agent.saves.restore.file_policy import Action, Evidence, File, Restart
+from ciuic_agent.saves.restore.plan import RestoredFile, RestorePlan, create_files
+from ciuic_agent.saves.watch.staging import StagingArea
+from ciuic_agent.saves.watch.tracker import has_been_appended_to
 from ciuic_api.wire.lineage import is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_store.backends.base import ObjectNotFoundError
@@ -105,7 +106,7 @@ def describe_leftovers(
     unfinished = set(journal.unfinished)
     if not journal.has_ended:  # The pod was lost, and its script may have gone on after the last scan.
         unfinished = {path for path in unfinished if not _ends_with_marker(disk, declarations, path)}
-    files = ownership.find_unfinished_files(disk, unfinished)
+    files = find_unfinished_files(disk, unfinished)
     is_resolved = files is None or (bool(journal.unfinished) and not unfinished)
     # A disk that has never had the checkpoint is like a new one. The job may have gone back, and then forward again.
     has_survived = journal.attempt > 0
@@ -136,7 +137,7 @@ def _ends_with_marker(disk: Disk, declarations: Declarations, path: str) -> bool
 
 def _read_target(path: str, version: FileVersion) -> str:
     """Return the target of a link or the single line of a small text file, or else an empty string."""
-    if version.link or version.size_bytes > ownership.MAX_POINTER_BYTES:
+    if version.link or version.size_bytes > MAX_POINTER_BYTES:
         return version.link or ""
     with suppress(OSError, ValueError):
         if (text := Path(path).read_text().strip()).isprintable():
@@ -225,7 +226,7 @@ class Preparer:
         if disk.journal.copies.get(path) == version:
             return File(evidence=Evidence.NONE, is_on_lasting_disk=is_on_lasting_disk, is_copy=True)
         unfinished_save = find_container(path, unfinished)
-        evidence = ownership.find_evidence(disk, path, version)
+        evidence = find_evidence(disk, path, version)
         return File(
             evidence=max(evidence, unfinished[unfinished_save]) if unfinished_save else evidence,
             is_on_lasting_disk=is_on_lasting_disk,
@@ -439,7 +440,7 @@ class Preparer:
         """Move aside the links in place of the checkpoint's directories, and return those that must stay."""
         files = {}
         for path in links:
-            evidence = ownership.find_evidence(self._disk, path, read_version(path) or FileVersion(0, 0))
+            evidence = find_evidence(self._disk, path, read_version(path) or FileVersion(0, 0))
             files[path] = File(
                 evidence=evidence, is_on_lasting_disk=self._disk.is_persistent(path), role=FileRole.OTHER
             )
@@ -535,7 +536,7 @@ class Preparer:
         journal = self._disk.journal
         plan = self._plan
         restored = [path for path in map(self._disk.expand, outcome.outdated) if path in self._files]
-        ownership.settle_records(self._disk, restored)
+        settle_records(self._disk, restored)
         journal.final_attempt = final_attempt
         journal.attempt = self._attempt
         journal.has_unfinished_save = False

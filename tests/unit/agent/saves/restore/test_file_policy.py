@@ -12,12 +12,26 @@ from unittest.mock import Mock
 import pytest
 
 from ciuic.protocol.records import CheckpointId
-from ciuic_agent.saves import ownership
-from ciuic_agent.saves.directories import Leftovers, Preparer, describe_leftovers
 from ciuic_agent.saves.disk import Disk, FileRecord, find_state_dir
-from ciuic_agent.saves.file_policy import Action, Evidence, File, Restart, decide, follows_deletion, list_expired_moves
-from ciuic_agent.saves.ownership import LAST_WRITES_NS
+from ciuic_agent.saves.evidence import (
+    LAST_WRITES_NS,
+    MAX_POINTER_BYTES,
+    find_evidence,
+    find_unfinished_files,
+    record_files,
+    settle_records,
+)
 from ciuic_agent.saves.patterns import Declarations
+from ciuic_agent.saves.restore.file_policy import (
+    Action,
+    Evidence,
+    File,
+    Restart,
+    decide,
+    follows_deletion,
+    list_expired_moves,
+)
+from ciuic_agent.saves.restore.preparer import Leftovers, Preparer, describe_leftovers
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, PinOrders, RetentionPolicy
 from ciuic_store.parts import FileRole, FileVersion, SaveKind, SaveRecord, read_version
@@ -32,8 +46,8 @@ LOST = Restart(has_lost_other_disk=True, undoes_finished_save=True)
 TORN = Restart(undoes_unfinished_save=True)
 NEW = Restart(is_new_disk=True)
 JOURNAL_NS = 1000 * 10**9
-SMALL = FileVersion(ownership.MAX_POINTER_BYTES, 1)
-LARGE = FileVersion(ownership.MAX_POINTER_BYTES + 1, 1)
+SMALL = FileVersion(MAX_POINTER_BYTES, 1)
+LARGE = FileVersion(MAX_POINTER_BYTES + 1, 1)
 
 
 @pytest.mark.parametrize(
@@ -156,7 +170,7 @@ def test_evidence_ends_with_a_change_unless_the_lost_agent_has_just_missed_it(
     path = f"{tmp_path}/out/last.pt"
     disk.journal.files[path] = FileRecord(FileVersion(4, JOURNAL_NS), recorded)
     disk.journal.has_ended = has_ended
-    evidence = ownership.find_evidence(disk, path, FileVersion(size_bytes, JOURNAL_NS + offset_ns))
+    evidence = find_evidence(disk, path, FileVersion(size_bytes, JOURNAL_NS + offset_ns))
     assert evidence is (recorded if is_kept else NONE)
 
 
@@ -164,7 +178,7 @@ def test_evidence_ends_with_a_change_unless_the_lost_agent_has_just_missed_it(
 def test_change_during_the_job_is_evidence_only_on_the_disk_of_the_pod(tmp_path: Path, is_lasting: bool) -> None:
     disk = open_disk(tmp_path, is_lasting=is_lasting)
     disk.owned.add(f"{tmp_path}/out/changed")
-    found = [ownership.find_evidence(disk, f"{tmp_path}/out/{name}", FileVersion(1, 1)) for name in ("changed", "old")]
+    found = [find_evidence(disk, f"{tmp_path}/out/{name}", FileVersion(1, 1)) for name in ("changed", "old")]
     assert found == [NONE if is_lasting else WRITTEN, NONE]
 
 
@@ -189,7 +203,7 @@ def test_unrecorded_file_in_an_unfinished_save_is_judged_by_its_time(
     write_file(save / "model", offset_ns)
     disk.journal.has_ended = has_ended
     disk.journal.torn = {str(save)} if is_torn else set()
-    found = ownership.find_unfinished_files(disk, [str(save)])
+    found = find_unfinished_files(disk, [str(save)])
     if expected is None:
         assert found is None
     else:
@@ -205,7 +219,7 @@ def test_unfinished_save_stays_if_a_person_has_edited_a_file_of_the_job(tmp_path
         disk.journal.files[str(save / name)] = FileRecord(write_file(save / name), evidence)
     write_file(save / edited, 1)
     expected = None if edited == "ours" else {str(save / "ours"): WRITTEN}
-    assert ownership.find_unfinished_files(disk, [str(save)]) == expected
+    assert find_unfinished_files(disk, [str(save)]) == expected
 
 
 def record(
@@ -221,7 +235,7 @@ def record(
     file = Mock(entry=Mock(version=version), is_proven=False, is_log=False, is_volatile=False)
     file.configure_mock(**facts)
     tracker = Mock(files={path: file}, known={} if role is None else {path: Mock(role=role, version=LARGE)})
-    ownership.record_files(disk, tracker, set(), decides_for_volume=decides_for_volume)
+    record_files(disk, tracker, set(), decides_for_volume=decides_for_volume)
     return disk.journal.files[path].evidence if disk.journal.files else None
 
 
@@ -274,10 +288,10 @@ def test_restart_keeps_the_evidence_of_unchanged_and_restored_files(tmp_path: Pa
     write_file(root / "edited", LAST_WRITES_NS + 1)
     write_file(root / "restored")
     (root / "deleted").unlink()
-    ownership.settle_records(disk, [str(root / "restored"), str(root / "missing")])
+    settle_records(disk, [str(root / "restored"), str(root / "missing")])
     evidence = {Path(path).name: record.evidence for path, record in disk.journal.files.items()}
     assert evidence == {"unchanged": SAVED, "restored": WRITTEN}
-    assert ownership.find_evidence(disk, str(root / "restored"), write_file(root / "restored", 1)) is NONE
+    assert find_evidence(disk, str(root / "restored"), write_file(root / "restored", 1)) is NONE
 
 
 @pytest.mark.parametrize("project", ["/original", "/copy"])
@@ -287,7 +301,7 @@ def test_journal_of_another_project_is_no_evidence(tmp_path: Path, project: str)
     version = write_file(path)
     disk.journal.files[str(path)] = FileRecord(version, WRITTEN)
     disk.store_journal()
-    evidence = ownership.find_evidence(open_disk(tmp_path, project=project), str(path), version)
+    evidence = find_evidence(open_disk(tmp_path, project=project), str(path), version)
     assert evidence is (WRITTEN if project == "/original" else NONE)
 
 

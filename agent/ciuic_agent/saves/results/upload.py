@@ -1,4 +1,4 @@
-"""Stores the files that `result_search.py` finds when a command has ended, whatever its exit code.
+"""Stores the files that `search.py` finds when a command has ended, whatever its exit code.
 
 They go into chunks, with an index that no restore reads. A new pod therefore lacks the results of its predecessor, so
 its index takes them over, under `attempt-N/` if it has their paths too. A slot's newest index then lists all results of
@@ -21,14 +21,14 @@ from ciuic.ipc.checkpoint_directory import UnprotectedSave
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.ranks.launch import Launcher
-from ciuic_agent.ranks.unprotected_saves import locate_save
-from ciuic_agent.saves import result_filter, result_search
+from ciuic_agent.saves import exclusions
 from ciuic_agent.saves.attempt import MAX_NAMED_FILES, Attempt, name_files
 from ciuic_agent.saves.named_paths import list_named_paths
 from ciuic_agent.saves.patterns import find_container
 from ciuic_agent.saves.periods import Period, PeriodLog, is_early
-from ciuic_agent.saves.processes import ProcessObserver
-from ciuic_agent.saves.result_search import Findings, Place, Saves, Search
+from ciuic_agent.saves.results.search import MAX_BYTES, MAX_FILES, Findings, Place, Saves, Search, select_files
+from ciuic_agent.saves.watch.processes import ProcessObserver
+from ciuic_agent.saves.watch.unprotected import locate_save
 from ciuic_api.names import AGENT_PATH
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import CheckpointUse
@@ -222,7 +222,7 @@ class ResultUpload:
             is_known_result=lambda path: path in stored or path in early_saves,
             is_needed=is_needed,
         )
-        selected = result_search.select_files(search.find_files(), saves)
+        selected = select_files(search.find_files(), saves)
         for cause, paths in unlisted.items():
             selected.omitted.add(cause, *(path for path in paths if not disk.is_persistent(path)))
         return selected
@@ -230,7 +230,7 @@ class ResultUpload:
     def _list_places(self, outputs: set[str], saves: Saves) -> list[Place]:
         """Return where to search. The directory of a saved file has its other files, such as `config.json`."""
         named = filter(os.path.exists, list_named_paths(self._config.command, self.working_directory))
-        trees = {path for path in named if not result_filter.is_within_tool_directory(path)}
+        trees = {path for path in named if not exclusions.is_within_tool_directory(path)}
         trees |= {self.working_directory, *saves.paths, *(outputs - {_TEMPORARY_PATH})}
         flat = outputs | {str(path.parent) for path in map(Path, saves.paths) if not path.is_dir()}
         shared = (self.working_directory, _TEMPORARY_PATH)
@@ -289,10 +289,10 @@ def inherit_files(
 
     inherited: dict[str, FileEntry] = {}
     excess = []
-    free_bytes = result_search.MAX_BYTES
+    free_bytes = MAX_BYTES
     for name in sorted(files, key=lambda name: (not is_model_file(name), -files[name].version.modified_ns)):
         size_bytes = 0 if is_model_file(name) else files[name].version.size_bytes
-        if len(inherited) < result_search.MAX_FILES and size_bytes <= free_bytes:
+        if len(inherited) < MAX_FILES and size_bytes <= free_bytes:
             inherited[name] = replace(files[name], role=FileRole.OLDER_SAVE)
             free_bytes -= size_bytes
         else:

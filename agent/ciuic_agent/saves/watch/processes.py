@@ -29,7 +29,7 @@ from ciuic.ipc.processes import ProcessRecord
 from ciuic.ipc.progress import Progress, ProgressReader, Source
 from ciuic.system import procfs
 from ciuic_agent.ranks.ray_cluster import ClusterProgress, has_ray_node
-from ciuic_agent.saves.tracker import Access
+from ciuic_agent.saves.watch.tracker import Access
 
 MAX_POD_BATCHES = 1024
 

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.saves.patterns import is_top_level, is_within_any
-from ciuic_agent.saves.plan import RestorePlan
+from ciuic_agent.saves.restore.plan import RestorePlan
 from ciuic_api.moved_paths import move_path
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.parts import CheckpointPart, FileTree, read_version

@@ -21,7 +21,7 @@ from itertools import islice
 from pathlib import Path
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX, choose_directory
-from ciuic_agent.saves import result_filter
+from ciuic_agent.saves import exclusions
 from ciuic_agent.saves.disk import MAX_FILES, Disk
 from ciuic_agent.saves.named_paths import list_named_paths
 from ciuic_agent.saves.patterns import find_container, is_within, list_ancestors
@@ -125,7 +125,7 @@ class Outputs:
         periods = self._periods.read()
         if not disk.output_directories or not periods or not periods[-1].stepped_ns:
             return  # Before the first step, a download that is under way would look like a small file.
-        self._foreign_paths = result_filter.list_foreign_paths()
+        self._foreign_paths = exclusions.list_foreign_paths()
         disk.is_no_output = self._is_no_output
         disk.outputs = set(filter(os.path.lexists, disk.outputs))
         if is_final:
@@ -188,8 +188,8 @@ class Outputs:
 
     def _is_no_output(self, path: str, is_directory: bool) -> bool:
         if is_directory:
-            return result_filter.is_skipped_directory(path, self._foreign_paths)
-        return path in self._foreign_paths or result_filter.is_secret_file(path)
+            return exclusions.is_skipped_directory(path, self._foreign_paths)
+        return path in self._foreign_paths or exclusions.is_secret_file(path)
 
     def _is_skipped(self, root: str, path: str, is_directory: bool) -> bool:
         return self._disk.is_excluded(root, path) or self._is_no_output(path, is_directory)
@@ -211,7 +211,7 @@ class Outputs:
 
     def _survey(self, root: str, top: str, *, ends_at_old_file: bool = False) -> _Survey:
         """Count the files at or below a path, until it is clear that they are data or too many."""
-        self._foreign_paths = self._foreign_paths or result_filter.list_foreign_paths()
+        self._foreign_paths = self._foreign_paths or exclusions.list_foreign_paths()
         periods = self._periods.read()
         survey = _Survey()
         for path, status in islice(self._walk(root, top), MAX_FILES + 1):

@@ -6,11 +6,12 @@ import sys
 
 import pytest
 
-from ciuic_agent.saves import result_filter, result_search
+from ciuic_agent.saves import exclusions
 from ciuic_agent.saves.named_paths import list_named_paths
 from ciuic_agent.saves.periods import MAX_EARLY_BYTES, Period, PeriodLog
-from ciuic_agent.saves.result_search import EarlyFiles, Place, Saves, Search, select_files
-from ciuic_agent.saves.result_upload import ResultUpload, inherit_files
+from ciuic_agent.saves.results import search
+from ciuic_agent.saves.results.search import EarlyFiles, Place, Saves, Search, select_files
+from ciuic_agent.saves.results.upload import ResultUpload, inherit_files
 from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.backends.transfers import TransferCanceledError
@@ -146,14 +147,14 @@ def test_a_core_dump_is_known_by_its_name_and_its_header(tmp_path):
     write_file(tmp_path / "core.py", "text")
     os.mkfifo(tmp_path / "core.1")
     names = (*dumps, "core.py", "core.1", "core.absent")
-    assert tuple(name for name in names if result_filter.is_secret_file(f"{tmp_path}/{name}")) == dumps
+    assert tuple(name for name in names if exclusions.is_secret_file(f"{tmp_path}/{name}")) == dumps
 
 
 def test_a_named_path_counts_unless_it_is_in_a_cache_or_an_environment(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "hf"))
     write_file(tmp_path / "venv/pyvenv.cfg", "text")
     names = (".cache/data", "hf", "hf/hub", "venv/bin", ".out", "out")
-    assert [name for name in names if not result_filter.is_within_tool_directory(f"{tmp_path}/{name}")] == [
+    assert [name for name in names if not exclusions.is_within_tool_directory(f"{tmp_path}/{name}")] == [
         ".out",
         "out",
     ]
@@ -161,8 +162,8 @@ def test_a_named_path_counts_unless_it_is_in_a_cache_or_an_environment(tmp_path,
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_FILES", 3), ("MAX_BYTES", 12)])
 def test_a_model_and_its_settings_come_first_within_the_limits(tmp_path, monkeypatch, limit, value):
-    monkeypatch.setattr(result_search, limit, value)
-    monkeypatch.setattr(result_search, "MAX_CROWD", 2)
+    monkeypatch.setattr(search, limit, value)
+    monkeypatch.setattr(search, "MAX_CROWD", 2)
     samples = [f"samples/{number}.png" for number in range(3)]
     for name in ("final/config.json", "final/model.safetensors", "score.json", *samples):
         write_file(tmp_path / name, "text")
@@ -173,7 +174,7 @@ def test_a_model_and_its_settings_come_first_within_the_limits(tmp_path, monkeyp
 
 @pytest.mark.parametrize("limit", ["MAX_FILES", "MAX_BYTES", "MAX_SEARCHED_ENTRIES"])
 def test_no_limit_applies_to_a_reported_save_and_its_shards(tmp_path, monkeypatch, limit):
-    monkeypatch.setattr(result_search, limit, 0)
+    monkeypatch.setattr(search, limit, 0)
     saved = {"final/model-1-of-2.safetensors", "final/model-2-of-2.safetensors", "a/state/rank/0.distcp"}
     for name in (*saved, "other.bin"):
         write_file(tmp_path / name, "text")
@@ -211,6 +212,6 @@ def test_an_earlier_file_without_its_chunk_is_named(tmp_path):
 
 
 def test_the_oldest_inherited_files_exceed_the_limit_but_no_model(monkeypatch):
-    monkeypatch.setattr(result_search, "MAX_BYTES", 1)
+    monkeypatch.setattr(search, "MAX_BYTES", 1)
     files, excess = inherit_files({"old": stored(1), "new": stored(2), "model.pt": stored(1, 100)}, {})
     assert (list(files), excess) == (["model.pt", "new"], ["old"])

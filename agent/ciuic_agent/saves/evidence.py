@@ -11,9 +11,9 @@ until shortly after the journal's own time, which is from the same file system's
 from collections.abc import Iterable, Set
 
 from ciuic_agent.saves.disk import Disk, FileRecord
-from ciuic_agent.saves.file_policy import Evidence
 from ciuic_agent.saves.patterns import find_container, is_pointer
-from ciuic_agent.saves.tracker import Tracker
+from ciuic_agent.saves.restore.file_policy import Evidence
+from ciuic_agent.saves.watch.tracker import Tracker
 from ciuic_store.parts import FileRole, FileVersion, read_version
 
 LAST_WRITES_NS = 2 * 10**9
