@@ -11,7 +11,7 @@ from tests.support.processes.hooked import HookedAttempt
 
 TRAINING = """
 import os, pathlib, sys, threading, time, torch
-from ciuic.hook.saves.save_requests import Saver, save_requests
+from ciuic.hook.requested_saves.save_requests import Saver, save_requests
 from ciuic.ipc import checkpoint_directory, processes, save_requests as records
 from ciuic.ipc.attempt_directory import write_instruction
 

@@ -20,8 +20,8 @@ from torch.distributed.checkpoint import state_dict_saver
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from ciuic.hook.checkpoints import checkpoints
-from ciuic.hook.saves.save_requests import Saver, save_requests
-from ciuic.hook.saves.schedule import FIRST_MEETING_STEPS
+from ciuic.hook.requested_saves.save_requests import Saver, save_requests
+from ciuic.hook.requested_saves.schedule import FIRST_MEETING_STEPS
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing

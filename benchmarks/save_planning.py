@@ -22,8 +22,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from ciuic.hook.saves.file_pool import pooled_writer
-from ciuic.hook.saves.rank_local import rank_local_saves
+from ciuic.hook.requested_saves.file_pool import pooled_writer
+from ciuic.hook.requested_saves.rank_local import rank_local_saves
 from tests.support import ROOT, benchmark_report
 from tests.support.processes.hooked import HookedAttempt
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from benchmarks.comparison.results import MIXED_FAULTS, Fault, Results, Run, Schedule
 from benchmarks.comparison.rows import Pair, Row
-from ciuic.hook.saves.schedule import WARMUP_SAVES, choose_interval_seconds
+from ciuic.hook.requested_saves.schedule import WARMUP_SAVES, choose_interval_seconds
 from ciuic_api.spec.checkpoint import AutomaticSaves
 
 HOUR_SECONDS = 3600

@@ -7,7 +7,7 @@ in GB/s and times in seconds. `Rates` are measured, and the constants here are a
 import math
 from typing import NamedTuple
 
-from ciuic.hook.saves.schedule import choose_interval_seconds
+from ciuic.hook.requested_saves.schedule import choose_interval_seconds
 from ciuic_api.spec.checkpoint import AutomaticSaves
 
 RANKS_PER_POD = 8

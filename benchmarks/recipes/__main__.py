@@ -12,7 +12,7 @@ from concurrent.futures import ProcessPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
 
-from ciuic.hook.saves.schedule import choose_interval_seconds
+from ciuic.hook.requested_saves.schedule import choose_interval_seconds
 from ciuic_api.training.defaults import EVALUATIONS_PER_RUN
 from ciuic_api.training.memory_estimate import GIB
 from ciuic_api.training.snapshot_layout import MAX_SAVE_INTERVAL_SECONDS

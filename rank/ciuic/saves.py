@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.checkpoints.paths import PathLike
-from ciuic.hook.saves.save_requests import Saver, save_requests
+from ciuic.hook.requested_saves.save_requests import Saver, save_requests
 from ciuic.ipc.checkpoint_directory import Scope
 
 __all__ = ["save_if_requested"]

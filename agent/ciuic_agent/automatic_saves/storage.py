@@ -6,7 +6,7 @@ incoming/            the ranks write the next automatic save here
 restored/            the files that the ranks of the current attempt load
 own-<slot>/          this pod's parts; see `ciuic_store.file_tier`
 replica-<slot>/      the parts of the previous slot
-pool/                the links by which the ranks find their files for reuse; see `ciuic.hook.saves.file_pool`
+pool/                the links by which the ranks find their files for reuse; see `ciuic.hook.requested_saves.file_pool`
 
 The job has priority. If its own use grows into the margin of a limit, the saves move to the other medium or are
 deleted.

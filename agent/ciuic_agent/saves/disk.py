@@ -2,9 +2,9 @@
 
 `checkpoint.directory` belongs to the job, and so does a stage's directory that was empty. Any other *discovered*
 directory may be a whole team's volume, so only the paths in it that the script's processes have written are ever
-listed, and in a plain loop's output directory those that `watch/outputs.py` adds. The *workspace* of a job with `spec.code`
-belongs to the job too, except for other mounts. It is on each pod's own disk, and may contain the checkpoint
-directories.
+listed, and in a plain loop's output directory those that `watch/outputs.py` adds. The *workspace* of a job with
+`spec.code` belongs to the job too, except for other mounts. It is on each pod's own disk, and may contain the
+checkpoint directories.
 
 Beside each directory, the job has a hidden one:
 

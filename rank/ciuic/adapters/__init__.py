@@ -36,7 +36,7 @@ from ciuic.hook import patching
 from ciuic.hook.adapters.adapter import Adapter
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
-from ciuic.hook.saves.save_requests import Saver, save_requests
+from ciuic.hook.requested_saves.save_requests import Saver, save_requests
 from ciuic.ipc.checkpoint_directory import Scope, TrainingFacts
 from ciuic.protocol.phases import Phase
 

@@ -117,9 +117,9 @@ class DivergenceMonitor:
     def check_weights(self, optimizer: Any, step: int, loss_scale: Any = None) -> None:
         """Begin a check if one is due. Call this just before the optimizer's update."""
         watch = self._watches.get(optimizer) or self._watches.setdefault(optimizer, _Watch())
-        if time.monotonic() >= self._due_at_seconds or checkpoints.saves.last is not self._save:
+        if time.monotonic() >= self._due_at_seconds or checkpoints.reports.last is not self._save:
             self._round = self._round + 1
-            self._save = checkpoints.saves.last
+            self._save = checkpoints.reports.last
             self._due_at_seconds = time.monotonic()
         key = next((id(group["params"][0]) for group in optimizer.param_groups if group["params"]), 0)
         is_due = watch.rounds.get(key) != self._round

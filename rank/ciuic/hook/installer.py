@@ -26,7 +26,7 @@ from .checkpoints import checkpoints
 from .entry_points import list_distributions
 from .heartbeats import heartbeats
 from .patching import WrapperGroup, after_import, guarded, log
-from .saves.save_requests import save_requests
+from .requested_saves.save_requests import save_requests
 
 
 def _normalize(distribution: str) -> str:

@@ -20,7 +20,7 @@ from ciuic.ipc.checkpoint_directory import TrainingFacts, mask_timestamps
 from ciuic.ipc.rank_env import ATTEMPT
 
 from .patching import find_distributed, guarded
-from .saves.meetings import Meetings, Tally
+from .requested_saves.meetings import Meetings, Tally
 
 MEETING_TIMEOUT_SECONDS = 300.0
 """A rank that prepares its data for longer leaves the facts unknown."""

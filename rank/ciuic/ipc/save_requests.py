@@ -1,6 +1,6 @@
 """The instruction with which an agent asks a script for saves, and the section of a process's record that answers it.
 
-Steps are the job's steps. `hook/saves/save_requests.py` describes the protocol.
+Steps are the job's steps. `hook/requested_saves/save_requests.py` describes the protocol.
 """
 
 from __future__ import annotations

@@ -156,7 +156,7 @@ def test_installed_adapter_describes_its_framework(tmp_path: Path) -> None:
     code = """
         import minitrain
         from ciuic.hook import group_timeouts
-        from ciuic.hook.saves.save_hooks import find_user_code
+        from ciuic.hook.requested_saves.save_hooks import find_user_code
         assert group_timeouts.find_default_timeout("minitrain").total_seconds() == 3600
         assert find_user_code([minitrain.Trainer.__init__]) == ""
         assert find_user_code([lambda: None]) == "<lambda>"

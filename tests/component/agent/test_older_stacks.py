@@ -40,7 +40,7 @@ def test_distributed_and_automatic_saves_work(stack: str, tmp_path: Path) -> Non
         from pathlib import Path
         import torch, torch.distributed.checkpoint as dcp
         from ciuic.adapters import checkpoints
-        from ciuic.hook.saves.file_pool import pooled_writer
+        from ciuic.hook.requested_saves.file_pool import pooled_writer
 
         begun, state = [], {"weight": torch.rand(3)}
         checkpoints.begin_save = lambda path, **_: begun.append(str(path))

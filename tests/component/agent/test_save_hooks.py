@@ -14,7 +14,7 @@ pytestmark = pytest.mark.suite("frameworks")
 
 PRELUDE = """
 import functools, json, os, pathlib, shutil, torch
-from ciuic.hook.saves.save_requests import save_requests
+from ciuic.hook.requested_saves.save_requests import save_requests
 from ciuic.ipc import checkpoint_directory, processes, save_requests as records
 from ciuic.ipc.attempt_directory import write_instruction
 

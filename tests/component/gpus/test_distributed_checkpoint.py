@@ -58,8 +58,8 @@ from unittest import mock
 import pytest, torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
 from torch.distributed._shard import sharded_tensor, sharding_spec
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor, init_device_mesh
-from ciuic.hook.saves.file_pool import pooled_writer
-from ciuic.hook.saves.rank_local import rank_local_saves
+from ciuic.hook.requested_saves.file_pool import pooled_writer
+from ciuic.hook.requested_saves.rank_local import rank_local_saves
 
 dist.init_process_group("gloo")
 rank, values = dist.get_rank(), torch.arange(1024.0).view(32, 32)

@@ -15,8 +15,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch.distributed.checkpoint import state_dict_loader, state_dict_saver
 
-from ciuic.hook.saves import file_pool
-from ciuic.hook.saves.file_pool import pooled_writer
+from ciuic.hook.requested_saves import file_pool
+from ciuic.hook.requested_saves.file_pool import pooled_writer
 
 file_pool.CHUNK_BYTES = 4096
 device = sys.argv[1]

@@ -175,7 +175,7 @@ def count_batches(step, **options):
     reach_boundary(step, **options)
 
 
-sys.modules["ciuic.hook.saves.save_requests"].save_requests.reach_boundary = count_batches
+sys.modules["ciuic.hook.requested_saves.save_requests"].save_requests.reach_boundary = count_batches
 torch.distributed.init_process_group("gloo")
 for case in sys.argv[1:]:
     train = CASES[case]

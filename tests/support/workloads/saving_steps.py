@@ -16,10 +16,10 @@ from typing import Any
 from unittest import mock
 
 from ciuic.hook.checkpoints import checkpoints
-from ciuic.hook.saves.file_pool import pooled_writer
-from ciuic.hook.saves.rank_local import rank_local_saves
-from ciuic.hook.saves.save_hooks import find_user_code
-from ciuic.hook.saves.save_requests import Saver, save_requests
+from ciuic.hook.requested_saves.file_pool import pooled_writer
+from ciuic.hook.requested_saves.rank_local import rank_local_saves
+from ciuic.hook.requested_saves.save_hooks import find_user_code
+from ciuic.hook.requested_saves.save_requests import Saver, save_requests
 
 
 def _save_to_full_disk(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
@@ -65,7 +65,7 @@ class Requester:
             return
         if kind == "requested":
             self.saver.wait_for_saves()
-            if not checkpoints.saves.has_saved_step(step):
+            if not checkpoints.reports.has_saved_step(step):
                 self.saver.save()
         elif kind == "automatic":
             self._save_automatically(self.saver, step)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
-from ciuic.hook.saves.save_requests import Saver, save_requests
+from ciuic.hook.requested_saves.save_requests import Saver, save_requests
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, read_instruction
 from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.ipc.save_requests import Orders

@@ -26,7 +26,7 @@ import torch
 import torch.distributed
 
 from ciuic import progress
-from ciuic.hook.saves.file_pool import read_chunks
+from ciuic.hook.requested_saves.file_pool import read_chunks
 from ciuic.ipc.messages import CheckpointWritten, RestoreFailed, Sender
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.phases import Phase

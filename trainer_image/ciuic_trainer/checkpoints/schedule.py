@@ -6,7 +6,7 @@ the rank with the longest pause sets the interval. See docs/design/checkpoints.m
 
 from typing import NamedTuple
 
-from ciuic.hook.saves.schedule import ASSUMED_BYTES_PER_SECOND, Schedule
+from ciuic.hook.requested_saves.schedule import ASSUMED_BYTES_PER_SECOND, Schedule
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.ipc.save_requests import Orders
 from ciuic_api.training.snapshot_layout import MAX_SAVE_INTERVAL_SECONDS

@@ -7,7 +7,7 @@ of every shard. Values that several ranks hold are stored once, so a rank also r
 A pod therefore downloads only its own files, and the reader fetches the other byte ranges when it knows its load plan.
 
 A periodic automatic save has `__<rank>.metadata` instead, and each rank reads only its own files. See
-`saves/rank_local.py`.
+`requested_saves/rank_local.py`.
 
 torchtitan
 ----------
@@ -37,10 +37,10 @@ from ciuic.protocol.phases import Phase
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import after_call, before_call, find_distributed, get_argument, guarded, log, passing_errors, wrap
-from ..saves.file_pool import pooled_writer
-from ..saves.rank_local import is_fully_sharded, rank_local_saves, require_whole_shards
-from ..saves.save_hooks import list_state_hooks
-from ..saves.save_requests import Saver, save_requests
+from ..requested_saves.file_pool import pooled_writer
+from ..requested_saves.rank_local import is_fully_sharded, rank_local_saves, require_whole_shards
+from ..requested_saves.save_hooks import list_state_hooks
+from ..requested_saves.save_requests import Saver, save_requests
 from . import pytorch, remote_files, saving
 from .adapter import BuiltInAdapter
 from .pipeline_metrics import pipeline_metrics

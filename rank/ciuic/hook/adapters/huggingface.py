@@ -33,8 +33,8 @@ from ..data_digest import compute_data_digest
 from ..heartbeats import heartbeats
 from ..patching import after_call, before_call, get_argument, guarded, replace_argument, wrap
 from ..pending_files import pending_files
-from ..saves.save_hooks import find_user_code, list_methods, list_state_hooks
-from ..saves.save_requests import Saver, save_requests
+from ..requested_saves.save_hooks import find_user_code, list_methods, list_state_hooks
+from ..requested_saves.save_requests import Saver, save_requests
 from ..training_facts import agree_on_training
 from ..training_stages import CauseAndRemedy
 from . import deepspeed, remote_files, saving
@@ -725,7 +725,7 @@ def _attach(module: Any) -> None:
 
 
 def _save_model(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Claim the files of an exported model. They are no save, because no training can resume from them."""
+    """Report the files of an exported model. They are no save, because no training can resume from them."""
     directory = get_argument(args, kwargs, 0, "output_dir") or getattr(trainer.args, "output_dir", None)
     with checkpoints.writing(directory), checkpoints.nesting.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
         return original(trainer, *args, **kwargs)

@@ -30,8 +30,8 @@ from ..checkpoints import checkpoints
 from ..data_digest import compute_data_digest, is_dataset
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, log, passing_errors, replace_argument, wrap
-from ..saves.save_hooks import find_user_code, list_methods, list_state_hooks
-from ..saves.save_requests import Saver, save_requests
+from ..requested_saves.save_hooks import find_user_code, list_methods, list_state_hooks
+from ..requested_saves.save_requests import Saver, save_requests
 from ..training_facts import agree_on_training
 from ..training_stages import CauseAndRemedy
 from . import deepspeed, pytorch, saving

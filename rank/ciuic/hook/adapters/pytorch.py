@@ -20,12 +20,12 @@ from ciuic.ipc.checkpoint_directory import Scope
 
 from .. import state_digest, unwatched_saves
 from ..checkpoints import checkpoints
-from ..checkpoints.buffered_saves import buffered_saves
+from ..checkpoints.saving.buffers import buffered_saves
 from ..divergence import divergence
 from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, is_compiling, replace_argument, wrap
 from ..pending_files import pending_files
-from ..saves.file_pool import pooled_writer
+from ..requested_saves.file_pool import pooled_writer
 from . import remote_files
 from .adapter import BuiltInAdapter
 

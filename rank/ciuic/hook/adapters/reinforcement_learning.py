@@ -34,7 +34,7 @@ from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..patching import after_call, before_call, guarded, wrap
 from ..ray_support import run_in_all_pods
-from ..saves.save_requests import Saver, save_requests
+from ..requested_saves.save_requests import Saver, save_requests
 from .adapter import BuiltInAdapter
 
 VERL = "verl"

@@ -23,10 +23,10 @@ and knows only parts that come before it:
 - `stages` knows the running stage and step, `directories` where the job writes, and `restored` the restored files.
 - `resume` decides which training this is, and whether it may resume.
 - `loads` reports loads and their errors, and `verification` compares a resume with its save.
-- `saves` reports open and finished saves, and `nesting` hides those within another save.
-- `loop_saves` has a plain loop's save stored where the script puts it. `buffered_saves.py` finds the files of one
+- `reports` reports open and finished saves, and `nesting` hides those within another save.
+- `loops` has a plain loop's save stored where the script puts it. `saving/buffers.py` finds the files of one
   that goes through a buffer, and reports them as an adapter does.
-- `unprotected_saves` reports the other saves that are lost with the pod, and `exports` finds an export's files.
+- `unprotected` reports the other saves that are lost with the pod, and `exports` finds an export's files.
 
 Invariants
 ----------
@@ -48,19 +48,19 @@ from ciuic.ipc.checkpoint_directory import Scope, TrainingFacts
 from ..patching import after_fork, guarded
 from ..pending_files import pending_files
 from ..training_stages import TRIAL_SUFFIX, CauseAndRemedy, NewStage, is_called_by_search
-from .directories import Directories
-from .exports import Exports
 from .findings import Findings
 from .loads import Loads
-from .loop_saves import LoopSaves
-from .nesting import Nesting
 from .paths import PathLike, resolve
 from .record import Record
 from .restored import RestoredCheckpoint
 from .resume import Resume
-from .saves import Saves
+from .saving.directories import Directories
+from .saving.exports import Exports
+from .saving.loops import LoopSaves
+from .saving.nesting import Nesting
+from .saving.reports import Reports
+from .saving.unprotected import UnprotectedSaves
 from .stages import Stages
-from .unprotected_saves import UnprotectedSaves
 from .verification import Verification
 
 
@@ -80,11 +80,11 @@ class CheckpointEvents:
         self.resume = Resume(self.record, self.stages, self.findings)
         self.loads = Loads(self.record, self.stages, self.directories, self.restored, self.resume)
         self.verification = Verification(self.record, self.stages, self.resume, self.loads)
-        self.saves = Saves(self.record, self.stages, self.directories, self.findings, self.verification)
+        self.reports = Reports(self.record, self.stages, self.directories, self.findings, self.verification)
         self.nesting = Nesting()
-        self.loop_saves = LoopSaves(self.record, self.stages, self.directories, self.verification, self.saves)
-        self.unprotected_saves = UnprotectedSaves(self.record, self.directories, self.nesting, self.verification)
-        self.exports = Exports(self.record, self.directories, self.unprotected_saves)
+        self.loops = LoopSaves(self.record, self.stages, self.directories, self.verification, self.reports)
+        self.unprotected = UnprotectedSaves(self.record, self.directories, self.nesting, self.verification)
+        self.exports = Exports(self.record, self.directories, self.unprotected)
 
     def reset(self) -> None:
         """Forget all state, as a forked child must. The parts are kept, because wrappers refer to their methods."""
@@ -95,10 +95,10 @@ class CheckpointEvents:
         self.resume.reset()
         self.loads.reset()
         self.verification.reset()
-        self.saves.reset()
+        self.reports.reset()
         self.nesting.reset()
-        self.loop_saves.reset()
-        self.unprotected_saves.reset()
+        self.loops.reset()
+        self.unprotected.reset()
 
     # --- Stages ---
 
@@ -167,7 +167,7 @@ class CheckpointEvents:
         if checkpoint is not None and can_change_directory:
             new.return_to_directory()
 
-        self.saves.begin_stage()
+        self.reports.begin_stage()
         self.stages.begin(new, reports_saves=reports_saves, is_resumable=reports_saves and self.resume.obstacle is None)
         self.verification.forget_state()
         self.findings.begin_stage()
@@ -211,7 +211,7 @@ class CheckpointEvents:
             return
         pending_files.wait_for_own_save()
         self.stages.add_finished(stage)
-        self.saves.wait_until_secured()
+        self.reports.wait_until_secured()
         self.resume.end_stage()
         self.stages.end(stage)
         self.verification.end_stage()
@@ -263,12 +263,12 @@ class CheckpointEvents:
         path = resolve(path)
         if not self.record.is_enabled:
             if self.stages.has_stepped:
-                self.unprotected_saves.log_unshared_save(path, content)
+                self.unprotected.log_unshared_save(path, content)
             return
         if not names_directory and not self.nesting.is_within_save:
-            self.loop_saves.begin_save(path, content)
-        self.unprotected_saves.begin_save(path, names_directory=names_directory, content=content)
-        self.saves.begin(path, names_directory=names_directory, content=content)
+            self.loops.begin_save(path, content)
+        self.unprotected.begin_save(path, names_directory=names_directory, content=content)
+        self.reports.begin(path, names_directory=names_directory, content=content)
 
     @guarded
     def finish_save(
@@ -296,8 +296,8 @@ class CheckpointEvents:
                 on the node's disk. By default, it expects one.
         """
         path = resolve(path)
-        self.unprotected_saves.finish_save(path)
-        self.saves.finish(path, scope, step=step, kept=kept, defect=defect, later_saves=later_saves)
+        self.unprotected.finish_save(path)
+        self.reports.finish(path, scope, step=step, kept=kept, defect=defect, later_saves=later_saves)
 
     @contextmanager
     def saving(
@@ -335,7 +335,7 @@ class CheckpointEvents:
             with self.nesting.hiding_saves():
                 yield
         except BaseException:
-            self.saves.note_failure(path)
+            self.reports.note_failure(path)
             raise
         self.finish_save(path, scope, step=step)
 

@@ -12,7 +12,7 @@ import pytest
 from ciuic.hook.checkpoints.restored import RestoredCheckpoint
 from ciuic.hook.checkpoints.verification import Verification
 from ciuic.hook.patching import wrap
-from ciuic.hook.saves import save_requests
+from ciuic.hook.requested_saves import save_requests
 
 
 def build_wrapper(function: Callable[..., Any], around: Callable[..., Any]) -> Any:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ciuic.hook.saves.file_pool import PooledFile
+from ciuic.hook.requested_saves.file_pool import PooledFile
 from ciuic.system.huge_pages import HUGE_PAGE_BYTES, allocate_huge_pages
 from ciuic_store.snapshots.memory_tier import MemoryTier, MemoryTierFull
 

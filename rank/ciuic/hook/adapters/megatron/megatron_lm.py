@@ -31,8 +31,8 @@ from ciuic.protocol.phases import Phase
 from ...checkpoints import checkpoints
 from ...heartbeats import heartbeats
 from ...patching import after_call, before_call, guarded, wrap
-from ...saves.save_hooks import list_methods, list_state_hooks
-from ...saves.save_requests import Saver, save_requests
+from ...requested_saves.save_hooks import list_methods, list_state_hooks
+from ...requested_saves.save_requests import Saver, save_requests
 from .. import saving
 from ..adapter import BuiltInAdapter
 from ..pipeline_metrics import pipeline_metrics

@@ -19,8 +19,8 @@ from ciuic.protocol.phases import Phase
 from ...checkpoints import checkpoints
 from ...heartbeats import heartbeats
 from ...patching import before_call, wrap
-from ...saves.save_hooks import list_state_hooks
-from ...saves.save_requests import Saver, save_requests
+from ...requested_saves.save_hooks import list_state_hooks
+from ...requested_saves.save_requests import Saver, save_requests
 from ...training_facts import to_model_name
 from ..adapter import BuiltInAdapter
 from ..pipeline_metrics import pipeline_metrics

@@ -276,7 +276,7 @@ class _Loop:
         if is_first_step and self._saver.save_automatically is not None:
             self._begin_schedule(step, now)
         schedule = self._schedule
-        if schedule is not None and checkpoints.saves.has_saved_step(step):
+        if schedule is not None and checkpoints.reports.has_saved_step(step):
             schedule.record_own_save(now)
 
         wants_stop = orders.is_stopping and not orders.is_released and not self._has_stopped
@@ -319,7 +319,7 @@ class _Loop:
         votes = {
             "stop": wants_stop,
             "request": request_id,
-            "has saved": checkpoints.saves.has_saved_step(step),
+            "has saved": checkpoints.reports.has_saved_step(step),
             "no automatic": not self._has_room(),
             "copying": self._schedule is not None and self._schedule.needs_time_for_copy(time.monotonic()),
             "user hook": self._find_user_hook(),

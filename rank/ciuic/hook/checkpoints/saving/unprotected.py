@@ -1,6 +1,6 @@
 """Reports the models that a script saves outside all protected directories, where they are lost with the pod.
 
-These are the saves that `loop_saves.py` has not claimed, such as an export under a framework. The report has the file's
+These are the saves that `loops.py` has not reported, such as an export under a framework. The report has the file's
 inode, so that the agent can follow a rename. Without a store, the agent warns unless the script moves the file to a
 protected place.
 """
@@ -14,12 +14,12 @@ from pathlib import Path
 
 from ciuic.ipc.checkpoint_directory import UnprotectedSave
 
-from ..patching import guarded, log
+from ...patching import guarded, log
+from ..paths import resolve
+from ..record import Record
+from ..verification import Verification
 from .directories import Directories
 from .nesting import Nesting
-from .paths import resolve
-from .record import Record
-from .verification import Verification
 
 MAX_UNPROTECTED_SAVES = 16
 

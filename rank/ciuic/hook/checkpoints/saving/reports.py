@@ -19,19 +19,19 @@ from ciuic.ipc.attempt_directory import Fact, get_attempt_dir
 from ciuic.ipc.checkpoint_directory import Save, Scope
 from ciuic.protocol.records import AutomaticResume, Finding
 
-from ..patching import guarded
-from ..pending_files import pending_files
-from ..training_stages import IS_NOT_EXACT, CauseAndRemedy
+from ...patching import guarded
+from ...pending_files import pending_files
+from ...training_stages import IS_NOT_EXACT, CauseAndRemedy
+from ..findings import Findings
+from ..paths import PathLike, resolve
+from ..record import MAX_ENTRIES, SAVE_TIMEOUT_SECONDS, Record
+from ..stages import Stages
+from ..verification import Verification
 from .directories import Directories
-from .findings import Findings
-from .paths import PathLike, resolve
-from .record import MAX_ENTRIES, SAVE_TIMEOUT_SECONDS, Record
 from .resume_files import ResumeFiles
-from .stages import Stages
-from .verification import Verification
 
 
-class Saves:
+class Reports:
     """The open saves of this process, and its last finished one."""
 
     def __init__(

@@ -1,11 +1,11 @@
 """Has the agent store a plain loop's save where the script puts it, if that disk ends with the pod.
 
 Scripts also use `torch.save` for caches and samples, in directories such as /tmp that hold anything. So only single
-files are *claimed*: a model or an optimizer, and what the script saves in the same step. A claim follows its file
+files are reported: a model or an optimizer, and what the script saves in the same step. A report follows its file
 through a rename. The agent adds the other files of the output directory around it.
 
 A job may already have a place for its checkpoints, such as `checkpoint.directory` or a volume to which the script moves
-its saves. A file elsewhere is then usually temporary, and is claimed only once the script has left an earlier one.
+its saves. A file elsewhere is then usually temporary, and is reported only once the script has left an earlier one.
 """
 
 from __future__ import annotations
@@ -18,41 +18,41 @@ from typing import Any
 
 from ciuic.protocol.variables import DIRECTORY_ENV
 
-from ..patching import get_argument, guarded, wrap
+from ...patching import get_argument, guarded, wrap
+from ..paths import is_below, resolve_parent
+from ..record import MAX_ENTRIES, Record
+from ..stages import Stages
+from ..verification import Verification
 from .directories import Directories
-from .paths import is_below, resolve_parent
-from .record import MAX_ENTRIES, Record
+from .reports import Reports
 from .resume_files import has_optimizer
-from .saves import Saves
-from .stages import Stages
-from .verification import Verification
 
 
 class LoopSaves:
     """Decides which of the files that this process saves outside all protected directories are its checkpoint."""
 
     def __init__(
-        self, record: Record, stages: Stages, directories: Directories, verification: Verification, saves: Saves
+        self, record: Record, stages: Stages, directories: Directories, verification: Verification, reports: Reports
     ) -> None:
         self._record = record
         self._stages = stages
         self._directories = directories
         self._verification = verification
-        self._saves = saves
+        self._reports = reports
         self._follows_renames = False
         self.reset()
 
     def reset(self) -> None:
         self._step = -1
-        self._has_claimed_in_step = False
-        self._unclaimed: list[str] = []
+        self._has_reported_in_step = False
+        self._unreported: list[str] = []
         """The files of this step that may yet turn out to belong to a save."""
         self._last_state: tuple[int, str] | None = None
-        """The step and the path of the last training state that was not claimed."""
+        """The step and the path of the last training state that was not reported."""
         self._moves_to_volume = False
 
     def begin_save(self, path: str, content: object) -> None:
-        """Claim the resolved path of a file that is about to be saved, if it belongs to the loop's checkpoint."""
+        """Report the resolved path of a file that is about to be saved, if it belongs to the loop's checkpoint."""
         briefing = self._record.briefing
         if self._is_under_framework() or is_below(path, self._directories.list_persistent()):
             return
@@ -62,14 +62,14 @@ class LoopSaves:
             return
         if self._step != self._stages.job_step:
             self._step = self._stages.job_step
-            self._has_claimed_in_step = False
-            self._unclaimed = []
-        is_known = self._has_claimed_in_step or path in briefing.saved_steps or self._directories.is_watched(path)
+            self._has_reported_in_step = False
+            self._unreported = []
+        is_known = self._has_reported_in_step or path in briefing.saved_steps or self._directories.is_watched(path)
         is_state = not is_known and self._is_state(content)
         if is_known or (is_state and self._is_place_of_checkpoints(path)):
-            self._claim(path)
+            self._report(path)
             return
-        self._unclaimed = [*self._unclaimed, path][-MAX_ENTRIES:]
+        self._unreported = [*self._unreported, path][-MAX_ENTRIES:]
         if is_state:
             self._last_state = self._step, path
 
@@ -86,21 +86,21 @@ class LoopSaves:
         """Return whether the script keeps its checkpoints at a path, and not in another place that the job has."""
         if not self._moves_to_volume and not self._directories.list_watched():
             return True
-        last = self._saves.last
+        last = self._reports.last
         if last is not None and self._directories.is_in_protected_directory(last.path):
             return False
         if (directory := os.environ.get(DIRECTORY_ENV)) and any(Path(directory).glob("[!.]*")):
             return False
         restored_parents = {Path(file).parent for file in self._record.briefing.saved_steps}
-        if self._directories.has_claims or Path(path).parent in restored_parents:
+        if self._directories.has_reported_files or Path(path).parent in restored_parents:
             return True
         step, earlier = self._last_state or (self._step, "")
         return step != self._step and Path(earlier).exists()
 
-    def _claim(self, path: str) -> None:
-        self._directories.claim(path, *filter(os.path.exists, self._unclaimed))
-        self._unclaimed = []
-        self._has_claimed_in_step = True
+    def _report(self, path: str) -> None:
+        self._directories.report_files(path, *filter(os.path.exists, self._unreported))
+        self._unreported = []
+        self._has_reported_in_step = True
         self._follow_renames()
 
     def _follow_renames(self) -> None:
@@ -118,16 +118,16 @@ class LoopSaves:
 
     @guarded
     def _follow_rename(self, source: Any, target: Any) -> None:
-        """Move the claims of a file, or of the files in a directory. A file that is now on a volume needs none."""
+        """Report the new path of a file, or of the files in a directory, unless that is on a volume."""
         source, target = resolve_parent(os.fsdecode(source)), resolve_parent(os.fsdecode(target))
-        self._saves.rename_resume_files(source, target)
-        moved = {path: target + path.removeprefix(source) for path in self._directories.list_claims_below(source)}
+        self._reports.rename_resume_files(source, target)
+        moved = {path: target + path.removeprefix(source) for path in self._directories.list_files_below(source)}
         if not moved:
             return
         if is_below(target, self._directories.list_persistent()):
             self._moves_to_volume = True
-            self._saves.rename_files(dict.fromkeys(moved))
-            self._directories.claim(released=moved)
+            self._reports.rename_files(dict.fromkeys(moved))
+            self._directories.report_files(released=moved)
         else:
-            self._saves.rename_files(moved)
-            self._directories.claim(*moved.values(), released=moved)
+            self._reports.rename_files(moved)
+            self._directories.report_files(*moved.values(), released=moved)

@@ -21,9 +21,9 @@ from typing import Any
 from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.protocol.variables import RESUME_ENV
 
-from ..patching import after_fork, guarded
-from . import checkpoints
-from .paths import resolve
+from ...patching import after_fork, guarded
+from .. import checkpoints
+from ..paths import resolve
 
 MAX_BUFFERS = 16
 
@@ -66,7 +66,7 @@ class _Candidate:
             self._known.add(self._path)
             checkpoints.finish_save(self._path, Scope.FILES)
         elif self._is_open and not self._is_settled:
-            checkpoints.saves.note_failure(self._path)
+            checkpoints.reports.note_failure(self._path)
         self._is_settled = True
 
 
@@ -152,7 +152,7 @@ class BufferedSaves:
     @guarded
     def _prepare_overwrite(self, file: object) -> _Candidate | None:
         """Have the last save secured, and open the next one if it has the same file. `open` empties that at once."""
-        checkpoints.saves.wait_for_previous_save()
+        checkpoints.reports.wait_for_previous_save()
         path = resolve(file) if isinstance(file, (str, os.PathLike)) else None
         if path is None or (path not in self._known and path != os.environ.get(RESUME_ENV)):
             return None

@@ -8,11 +8,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from ..patching import get_argument, guarded, wrap
+from ...patching import get_argument, guarded, wrap
+from ..paths import resolve
+from ..record import Record
 from .directories import Directories
-from .paths import resolve
-from .record import Record
-from .unprotected_saves import UnprotectedSaves
+from .unprotected import UnprotectedSaves
 
 WEIGHTS_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth")
 

@@ -12,10 +12,10 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from ciuic.hook.saves import save_requests as protocol
-from ciuic.hook.saves.meetings import Meetings
-from ciuic.hook.saves.rank_local import rank_local_saves
-from ciuic.hook.saves.schedule import MIN_INTERVAL_SECONDS, WARMUP_SAVES, Schedule
+from ciuic.hook.requested_saves import save_requests as protocol
+from ciuic.hook.requested_saves.meetings import Meetings
+from ciuic.hook.requested_saves.rank_local import rank_local_saves
+from ciuic.hook.requested_saves.schedule import MIN_INTERVAL_SECONDS, WARMUP_SAVES, Schedule
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Answer, Orders, SaverState
 from ciuic.protocol.records import StopSave
 from tools.processes.waiting import GUARD_SECONDS
@@ -214,7 +214,7 @@ def test_ranks_that_cannot_save_stop_together(run_ranks: Callable[..., None], mo
 def test_slow_rank_keeps_its_save_although_the_store_ends_with_the_first_pod(
     run_ranks: Callable[..., None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("ciuic.hook.saves.meetings.MIN_POLL_SECONDS", 0.2)
+    monkeypatch.setattr("ciuic.hook.requested_saves.meetings.MIN_POLL_SECONDS", 0.2)
     monkeypatch.setenv(MIN_INTERVAL_ENV, "3600")
 
     def make_rank(name: str) -> Rank:
@@ -377,7 +377,7 @@ def test_the_first_own_save_after_a_restart_delays_no_automatic_save(own_seconds
 def test_a_drain_does_not_repeat_a_save_of_the_script(
     run_ranks: Callable[..., None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("ciuic.hook.checkpoints.saves.Saves.has_saved_step", lambda *_: True)
+    monkeypatch.setattr("ciuic.hook.checkpoints.saving.reports.Saves.has_saved_step", lambda *_: True)
     orders = Orders(is_stopping=True, prefers_automatic=True, overhead_fraction=0.02, automatic_directory=str(tmp_path))
     run_ranks(rank := Rank(lambda _: orders))
     assert (rank.saves, rank.state.stop) == ([], StopSave.SAVED)

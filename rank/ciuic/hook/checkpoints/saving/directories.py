@@ -6,7 +6,7 @@ There are three sets of directories, and each contains the one before it:
 - *Watched* directories add the mirrored working directory. The agent gets reports only about paths in them.
 - *Protected* directories add the persistent volumes.
 
-The files that `loop_saves.py` *claims* are watched too. The agent chooses the output directory around them.
+The files that `loops.py` reports are watched too. The agent chooses the output directory around them.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from pathlib import Path
 from ciuic.ipc.checkpoint_directory import choose_directory, list_stage_directories
 from ciuic.protocol.variables import DIRECTORY_ENV
 
-from ..patching import guarded
-from .paths import PathLike, is_below, resolve, resolve_parent
-from .record import MAX_ENTRIES, STAGE_TIMEOUT_SECONDS, Record
-from .stages import Stages
+from ...patching import guarded
+from ..paths import PathLike, is_below, resolve, resolve_parent
+from ..record import MAX_ENTRIES, STAGE_TIMEOUT_SECONDS, Record
+from ..stages import Stages
 
 MAX_WRITTEN = 256
-MAX_CLAIMED_DIRECTORIES = 32
+MAX_FILE_DIRECTORIES = 32
 
 
 class Directories:
@@ -37,8 +37,8 @@ class Directories:
 
     def reset(self) -> None:
         self._discovered: tuple[str, ...] = ()
-        self._claims: dict[str, str] = {}
-        """The directory of each claimed file, the oldest claim first."""
+        self._files: dict[str, str] = {}
+        """The directory of each reported file, the oldest first."""
 
     @property
     def has_unwatched_saves(self) -> bool:
@@ -47,8 +47,8 @@ class Directories:
         return is_on_machine and not self._stages.is_running and not self.list_watched()
 
     def is_watched(self, path: str) -> bool:
-        """Return whether a resolved path is claimed, in a checkpoint directory or in the mirrored working directory."""
-        return path in self._claims or is_below(path, self.list_watched())
+        """Return whether a resolved path is a reported file, or is in a checkpoint directory or the workspace."""
+        return path in self._files or is_below(path, self.list_watched())
 
     def is_in_protected_directory(self, path: str) -> bool:
         return is_below(path, self.list_protected())
@@ -73,29 +73,29 @@ class Directories:
             self._record.wait_for_agent(STAGE_TIMEOUT_SECONDS)
 
     @property
-    def has_claims(self) -> bool:
-        return bool(self._claims)
+    def has_reported_files(self) -> bool:
+        return bool(self._files)
 
-    def list_claims_below(self, path: str) -> list[str]:
-        return [claim for claim in list(self._claims) if claim == path or claim.startswith(f"{path}/")]
+    def list_files_below(self, path: str) -> list[str]:
+        return [file for file in list(self._files) if file == path or file.startswith(f"{path}/")]
 
-    def claim(self, *paths: str, released: Iterable[str] = ()) -> None:
+    def report_files(self, *paths: str, released: Iterable[str] = ()) -> None:
         """Have the agent watch single files by their resolved paths, in place of the `released` ones.
 
         This must not wait for the agent, which answers no saver until the next step has completed an earlier file.
         """
         with self._record.lock:
             for path in released:
-                self._claims.pop(path, None)
+                self._files.pop(path, None)
             for path in paths:
-                self._claims[path] = str(Path(path).parent)
-            self._claims = dict(list(self._claims.items())[-MAX_WRITTEN:])
+                self._files[path] = str(Path(path).parent)
+            self._files = dict(list(self._files.items())[-MAX_WRITTEN:])
             self._record.update(directories=self._list_reported(), written=self.list_written_with(paths))
 
     def _list_reported(self) -> tuple[str, ...]:
         """The agent takes the last directory for the main one, which must not change with each temporary file."""
-        claimed = list(dict.fromkeys(self._claims.values()))[-MAX_CLAIMED_DIRECTORIES:]
-        return (*(directory for directory in reversed(claimed) if directory not in self._discovered), *self._discovered)
+        parents = list(dict.fromkeys(self._files.values()))[-MAX_FILE_DIRECTORIES:]
+        return (*(parent for parent in reversed(parents) if parent not in self._discovered), *self._discovered)
 
     @guarded
     def report_written(self, *paths: PathLike) -> None:
