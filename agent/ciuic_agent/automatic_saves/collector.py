@@ -65,7 +65,10 @@ class Collector:
         requester: SaveRequester,
         on_saved: Callable[[], None],
     ) -> None:
-        """`on_saved` is called in the thread when there is a new part for the peer."""
+        """Prepare to collect the automatic saves of one attempt.
+
+        `on_saved` is called in the thread when there is a new part for the peer.
+        """
         self._config = config
         self._attempt = attempt
         self._directory = attempt_dir

@@ -101,21 +101,30 @@ def decide(file: File, restart: Restart) -> Decision | None:
 
 
 def undo_unfinished_save(file: File, restart: Restart) -> Decision | None:
-    """Rule 1. The script was killed inside `torch.save`, or before `step-20/DONE` or the shard of another pod."""
+    """Rule 1. Move aside a file of an unfinished save.
+
+    Example: The script was killed inside `torch.save`, or before `step-20/DONE` or the shard of another pod.
+    """
     if file.is_in_unfinished_save and file.evidence >= Evidence.SAVED:
         return Decision(Action.MOVE, "its save was not finished")
     return None
 
 
 def return_to_older_checkpoint(file: File, restart: Restart) -> Decision | None:
-    """Rule 2. After `restart --from-step 10`, the script must not find `step-20`, or the `last.pt` of step 20."""
+    """Rule 2. Undo a later save if the job returns to an older checkpoint.
+
+    Example: After `restart --from-step 10`, the script must not find `step-20`, or the `last.pt` of step 20.
+    """
     if restart.goes_back and file.evidence >= Evidence.SAVED:
         return _undo_later_save(file, "the job returns to an older checkpoint")
     return None
 
 
 def follow_lost_disk(file: File, restart: Restart) -> Decision | None:
-    """Rule 3. Pod 0 has its shard of step 20, but that of pod 1 was lost with its node before it was stored."""
+    """Rule 3. Undo a later save if another pod's disk was lost.
+
+    Example: Pod 0 has its shard of step 20, but that of pod 1 was lost with its node before it was stored.
+    """
     if restart.has_lost_other_disk and file.evidence is Evidence.WRITTEN:
         return _undo_later_save(file, "another pod was lost, and with it its part of this save")
     return None
@@ -130,7 +139,10 @@ def _undo_later_save(file: File, cause: str) -> Decision | None:
 
 
 def follow_undone_save(file: File, restart: Restart) -> Decision | None:
-    """Rule 4. `latest` names the save that was undone, and `meta.json` describes it."""
+    """Rule 4. Undo a file that points to an undone save, or was written with it.
+
+    Example: `latest` names the save that was undone, and `meta.json` describes it.
+    """
     if restart.undoes_save and file.is_pointer and file.evidence >= Evidence.SAVED:
         action = Action.MOVE if file.role is None else Action.REPLACE
         return Decision(action, "it points to a save that was undone")
@@ -141,14 +153,20 @@ def follow_undone_save(file: File, restart: Restart) -> Decision | None:
 
 
 def empty_unused_directory(file: File, restart: Restart) -> Decision | None:
-    """Rule 5. A Trainer script has crashed before its first save, and would now refuse its used directory."""
+    """Rule 5. Move aside a file of a framework's directory that has no save.
+
+    Example: A Trainer script has crashed before its first save, and would now refuse its used directory.
+    """
     if file.is_in_unused_directory and not file.is_on_lasting_disk and file.evidence is Evidence.WRITTEN:
         return Decision(Action.MOVE, "the directory has no save, and may have to be empty")
     return None
 
 
 def refresh_copy(file: File, restart: Restart) -> Decision | None:
-    """Rule 6. All ranks load the `last.pt` of pod 0, which has saved again since pod 1 got its copy."""
+    """Rule 6. Delete or replace an outdated copy of another pod's file.
+
+    Example: All ranks load the `last.pt` of pod 0, which has saved again since pod 1 got its copy.
+    """
     if file.is_copy:
         return Decision(Action.DELETE, "it is an outdated copy of another pod's file")
     is_loaded = file.role in (FileRole.SAVE, FileRole.AUXILIARY) or file.is_pointer or file.is_unchanged_input
@@ -159,7 +177,10 @@ def refresh_copy(file: File, restart: Restart) -> Decision | None:
 
 
 def fill_new_disk(file: File, restart: Restart) -> Decision | None:
-    """Rule 7. The script had edited or deleted `config.yaml`, which a new pod gets again from its image or upload."""
+    """Rule 7. Replace or delete a file of a new disk, as the script had done on the old one.
+
+    Example: The script had edited or deleted `config.yaml`, which a new pod gets again from its image or upload.
+    """
     may_replace = file.evidence is Evidence.WRITTEN or not file.is_on_lasting_disk
     if not restart.is_new_disk or not may_replace:
         return None

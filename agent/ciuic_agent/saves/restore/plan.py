@@ -321,7 +321,10 @@ def _is_outside_directories(part: CheckpointPart, name: str) -> bool:
 
 
 def _is_in_older_save(part: CheckpointPart, saves: Mapping[str, SaveRecord], name: str) -> bool:
-    """A single file counts only if a framework has saved it, because a pattern such as `*.pt` matches `best.pt` too."""
+    """Return whether a file belongs to a save that is neither the newest nor a kept one.
+
+    A single file counts only if a framework has saved it, because a pattern such as `*.pt` matches `best.pt` too.
+    """
     save = find_container(name, saves)
     if save is None or save in part.kept or part.files[name].role is FileRole.SAVE:
         return False
@@ -423,7 +426,7 @@ class RangeServer:
     """Answers the requests of `restored.fetch_ranges` with sparse files, which are kept for the next restart."""
 
     def __init__(self, plans: Sequence[RestorePlan], directory: Path, unfetched: Container[str] = ()) -> None:
-        """The script loads the last of `plans`."""
+        """Prepare to fetch the files of some plans on demand. The script loads the last of `plans`."""
         self._part = plans[-1].part
         self._directory = directory
         self.files = {path: plan for plan in plans for path in plan.list_on_demand(unfetched)}

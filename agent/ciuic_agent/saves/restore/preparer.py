@@ -348,7 +348,10 @@ class Preparer:
         return outdated, self._carry_out(files, NEW_DISK)[1]
 
     def _differs(self, path: str) -> bool:
-        """A file that the script appends to may have been taken for a save while it had its first lines."""
+        """Return whether a file differs from its stored version, other than by appended lines.
+
+        A file that the script appends to may have been taken for a save while it had its first lines.
+        """
         if self._is_in_place(path):
             return False
         file = self._files[path]
@@ -357,7 +360,10 @@ class Preparer:
         return not has_grown
 
     def _is_in_place(self, path: str) -> bool:
-        """Each pod gets an upload with the same times, so the script may have changed only the mode of an input."""
+        """Return whether a file has its stored version, and an input also its stored mode.
+
+        Each pod gets an upload with the same times, so the script may have changed only the mode of an input.
+        """
         entry = self._files[path].entry
         version, mode = read_version_and_mode(path)
         return version == entry.version and (mode == entry.mode or path not in self._disk.inputs)
@@ -563,7 +569,7 @@ class Preparer:
 
 
 def remove_empty_directories(top: str) -> None:
-    """A script would take an empty directory for a checkpoint."""
+    """Remove the empty directories at and below a path. A script would take an empty directory for a checkpoint."""
     for directory, _, _ in os.walk(top, topdown=False) if not Path(top).is_symlink() else ():
         with suppress(OSError):
             Path(directory).rmdir()

@@ -241,7 +241,10 @@ class ResultUpload:
         ]
 
     def _list_periods(self, command: _Command) -> Sequence[Period]:
-        """A PyTorch program that fails or is stopped before its first step has only downloaded its inputs."""
+        """Return the periods that tell which files the command has written, and which of those are early.
+
+        A PyTorch program that fails or is stopped before its first step has only downloaded its inputs.
+        """
         *earlier, last = periods = self._periods.read()
         has_succeeded = command.attempt.watcher.ending is Ending.SUCCEEDED
         if last.stepped_ns or has_succeeded or not command.processes.count_forward_passes():
@@ -255,7 +258,10 @@ class ResultUpload:
 def create_result_upload(
     config: AgentConfig, repository: CheckpointRepository | None, launcher: Launcher, periods: PeriodLog
 ) -> ResultUpload | None:
-    """Return None without a store, and on a machine, whose whole disk outlives the run."""
+    """Return the object that stores a pod's results.
+
+    It is None without a store, and on a machine, whose whole disk outlives the run.
+    """
     if repository is None or "/" in config.persistent_paths:
         return None
     own_directories = (launcher.memory_dir, launcher.disk_dir, launcher.scratch_dir)
@@ -263,7 +269,10 @@ def create_result_upload(
 
 
 def _is_read_only(path: str) -> bool:
-    """The kubelet updates the files of a Secret or a ConfigMap, but the command cannot have written them."""
+    """Return whether a path is on a read-only mount, or cannot be examined.
+
+    The kubelet updates the files of a Secret or a ConfigMap, but the command cannot have written them.
+    """
     with suppress(OSError):
         return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
     return True

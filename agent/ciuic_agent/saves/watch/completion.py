@@ -224,7 +224,10 @@ def _may_be_writing(view: View, report: Save | None) -> bool:
 
 
 def _lacks_part(views: Sequence[View]) -> bool:
-    """For example, pod 1 has crashed before it began its shard."""
+    """Return whether a rank has failed and a pod lacks its part of the save.
+
+    For example, pod 1 has crashed before it began its shard.
+    """
     return _has_failed(views) and any(view.changes.lacks_part for view in views)
 
 
@@ -268,7 +271,10 @@ _WAITING = Completion.WAITING, ""
 
 
 def _judge_marker(views: Sequence[View]) -> tuple[Completion, str]:
-    """A marker such as `step-20/DONE` ends its save at once, unless a file of the save has changed after it."""
+    """Decide whether a save with a marker is complete, and say why.
+
+    A marker such as `step-20/DONE` ends its save at once, unless a file of the save has changed after it.
+    """
     is_marker_last = all(view.changes.is_marker_last for view in views)
     # Each pod may write a marker of its own, so several pods also wait for the next step.
     needs_step = len(views) > 1 and _find_lowest_step(views) is not None and _measure_quiet(views) < QUIET_SECONDS
@@ -281,7 +287,10 @@ def _judge_marker(views: Sequence[View]) -> tuple[Completion, str]:
 
 
 def _judge_report(views: Sequence[View], report: Save) -> tuple[Completion, str]:
-    """A loop may follow `torch.save(model)` with `torch.save(optimizer)`, so only its next step ends the save."""
+    """Decide whether a save that the hook has reported is complete, and say why.
+
+    A loop may follow `torch.save(model)` with `torch.save(optimizer)`, so only its next step ends the save.
+    """
     may_go_on = report.is_background and _measure_quiet(views) < BACKGROUND_QUIET_SECONDS
     if _have_passed(views, report.observed_step or 0) and not may_go_on:
         return Completion.CONFIRMED, "the ranks have moved on"
@@ -289,7 +298,10 @@ def _judge_report(views: Sequence[View], report: Save) -> tuple[Completion, str]
 
 
 def _judge_changes(views: Sequence[View]) -> tuple[Completion, str]:
-    """Files such as `state.pkl` are complete after the next step. A new `sample-N.png` in every step never is."""
+    """Decide whether the changed files are a complete save, and say why.
+
+    Files such as `state.pkl` are complete after the next step. A new `sample-N.png` in every step never is.
+    """
     changes = [view.changes for view in views]
     if any(item.has_open_file for item in changes):
         return _WAITING
@@ -301,7 +313,10 @@ def _judge_changes(views: Sequence[View]) -> tuple[Completion, str]:
 
 
 def _judge_without_step(views: Sequence[View]) -> tuple[Completion, str]:
-    """No step follows the save of a SIGTERM handler, or of a script that only prepares data."""
+    """Decide whether a save is complete although no step has followed it, and say why.
+
+    No step follows the save of a SIGTERM handler, or of a script that only prepares data.
+    """
     if any(view.changes.has_open_file for view in views):
         return _WAITING
     has_failed = _has_failed(views)

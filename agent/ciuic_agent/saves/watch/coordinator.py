@@ -110,7 +110,10 @@ class Coordinator:
         is_step_taken: Callable[[int], bool] = lambda step: False,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """A save gets the next number if `is_step_taken`, so that its ID differs from that of an automatic save."""
+        """Begin to coordinate the saves of one attempt.
+
+        A save gets the next number if `is_step_taken`, so that its ID differs from that of an automatic save.
+        """
         self._config = config
         self._attempt = attempt
         self._pods = pods

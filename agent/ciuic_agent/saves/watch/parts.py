@@ -39,7 +39,10 @@ class PartBuilder:
         declarations: Declarations,
         get_members: Callable[[], tuple[int, ...]],
     ) -> None:
-        """`get_members` returns the pods that are known to share this pod's volume."""
+        """Prepare to describe this pod's parts in one attempt.
+
+        `get_members` returns the pods that are known to share this pod's volume.
+        """
         self._config = config
         self._attempt = directive.attempt
         self._keep = directive.keep
@@ -51,7 +54,10 @@ class PartBuilder:
 
     @property
     def stores_older_saves(self) -> bool:
-        """A persistent volume keeps them by itself, and `checkpoint.keep` is the user's limit for the store."""
+        """Whether the store keeps all the older saves that the script keeps.
+
+        A persistent volume keeps them by itself, and `checkpoint.keep` is the user's limit for the store.
+        """
         return (
             self._keep.follows_script
             and len(self._get_members()) == 1
@@ -82,7 +88,10 @@ class PartBuilder:
         return remaining
 
     def find_unlimited_save(self, files: dict[str, FileEntry]) -> str:
-        """Undeclared files such as `fold-3.pt` may be results, so `keep` must not remove them."""
+        """Return the masked name of a series of undeclared saves that exceeds `checkpoint.keep`, or "".
+
+        Undeclared files such as `fold-3.pt` may be results, so `keep` must not remove them.
+        """
         if self._keep.follows_script:
             return ""
         declared = {path for path, save in self._disk.journal.saves.items() if save.kind >= SaveKind.DECLARED}
@@ -151,7 +160,10 @@ class PartBuilder:
         return directories
 
     def find_large_directory(self, files: dict[str, FileEntry], written: Iterable[str]) -> str:
-        """A dataset or an environment would be stored once for each pod, and be fetched by each new one."""
+        """Return the largest directory if the files outside the saves exceed LARGE_MIRROR_BYTES, or else "".
+
+        A dataset or an environment would be stored once for each pod, and be fetched by each new one.
+        """
         disk = self._disk
         saves = {*disk.journal.saves, *written}
         if not disk.output_directories:  # There, a restore also puts all other files into `written`.

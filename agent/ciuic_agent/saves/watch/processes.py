@@ -73,7 +73,10 @@ class ProcessObserver:
     """
 
     def __init__(self, attempt_dir: Path, ranks_per_node: int, origin: int = 0) -> None:
-        """`origin` is the job's step at which counted steps begin."""
+        """Prepare to read the records of an attempt's processes.
+
+        `origin` is the job's step at which counted steps begin.
+        """
         self._origin = origin
         self._directory = attempt_dir
         self._ranks_per_node = ranks_per_node
@@ -261,7 +264,10 @@ def _list_mapped_files(pid: int) -> set[str]:
 
 
 def _has_ended(pid: int) -> bool:
-    """The kernel closes all files of a dying process, which can be seconds before it is reaped."""
+    """Return whether a process has ended or is dying.
+
+    The kernel closes all files of a dying process, which can be seconds before it is reaped.
+    """
     with suppress(OSError):
         return not any(Path(f"/proc/{pid}/fd").iterdir())
     return True

@@ -105,9 +105,9 @@ class Tracker:
     def __init__(
         self, declarations: Declarations, listing: Listing, owned: Set[str], known: Mapping[str, FileEntry]
     ) -> None:
-        """`owned` are the files of the listing that the job has written.
+        """Begin to track the files of a listing.
 
-        `known` are those of the restored checkpoint.
+        `owned` are the files of the listing that the job has written. `known` are those of the restored checkpoint.
         """
         self._declarations = declarations
         self.scan = Scan(now=-math.inf, listing=listing)
@@ -565,7 +565,10 @@ class Tracker:
 
 
 def has_been_appended_to(path: str, before: FileEntry, present: FileVersion | None) -> bool:
-    """A pointer that goes from `step-10` to `step-100` also keeps its start, but a log gains more than a few digits."""
+    """Return whether a file has only grown since `before`, as a log does.
+
+    A pointer that goes from `step-10` to `step-100` also keeps its start, but a log gains more than a few digits.
+    """
     if not before.is_start_of(path, present):
         return False
     with suppress(OSError), Path(path).open("rb") as file:

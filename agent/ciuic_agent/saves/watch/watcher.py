@@ -202,7 +202,10 @@ class Watcher:
         return tuple(save for save in self.activity.saves if save not in self._handled)
 
     def _scan(self, processes: ProcessObserver, *, is_forced: bool) -> None:
-        """The records are read before and after the listing, to be sure that they describe it."""
+        """List the directories, read the processes' records, and update `view`.
+
+        The records are read before and after the listing, to be sure that they describe it.
+        """
         disk = self._disk
         tracker = self.tracker
         ending = self.ending

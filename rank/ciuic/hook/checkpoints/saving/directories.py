@@ -93,7 +93,10 @@ class Directories:
             self._record.update(directories=self._list_reported(), written=self.list_written_with(paths))
 
     def _list_reported(self) -> tuple[str, ...]:
-        """The agent takes the last directory for the main one, which must not change with each temporary file."""
+        """Return the directories to report to the agent, the main one last.
+
+        The agent takes the last directory for the main one, which must not change with each temporary file.
+        """
         parents = list(dict.fromkeys(self._files.values()))[-MAX_FILE_DIRECTORIES:]
         return (*(parent for parent in reversed(parents) if parent not in self._discovered), *self._discovered)
 

@@ -74,7 +74,10 @@ class LoopSaves:
             self._last_state = self._step, path
 
     def _is_under_framework(self) -> bool:
-        """A framework's checkpoints are the job's, and any other save is only a result."""
+        """Return whether a framework makes the job's checkpoints.
+
+        A framework's checkpoints are the job's, and any other save is only a result.
+        """
         return bool(self._record.observations.stages or self._record.briefing.stages) or self._stages.is_follower
 
     def _is_state(self, content: object) -> bool:
