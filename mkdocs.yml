@@ -50,6 +50,7 @@ nav:
       - Your own script:
           - Protect your own script: guides/own-script.md
           - Run a directory: guides/run.md
+          - Which files a job keeps: guides/files.md
           - Bring an image and data: guides/images-and-data.md
           - Start jobs from Python: guides/python.md
           - Megatron: guides/megatron.md
@@ -132,6 +133,7 @@ nav:
       - 你自己的脚本:
           - zh/guides/own-script.md
           - zh/guides/run.md
+          - zh/guides/files.md
           - zh/guides/images-and-data.md
           - zh/guides/python.md
           - zh/guides/megatron.md
