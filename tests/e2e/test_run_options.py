@@ -11,6 +11,7 @@ from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import Command
 from tests.support.cluster.governance import governed_namespace
 from tests.support.cluster.jobs import TrainingJob, wait_until
+from tests.support.cluster.stock_scripts import wait_for_line
 from tests.support.projects import write_files
 
 TOKEN = "made-up-token-1234567890"
@@ -74,3 +75,46 @@ def test_corrected_code_continues_from_the_save_at_the_time_limit(
         write_files(Path.cwd(), {f"out/step-{step}/weights": "local"})
         output = run(CORRECTED, "--name", "fourth", "--resume", "first")
         assert f"continues at {step}" in output and "the checkpoint directory already has" in output, output
+
+
+UNSEEN_SAVES = """
+import os, pathlib, time
+attempt, rank = int(os.environ["CIUIC_ATTEMPT"]), os.environ["RANK"]
+found = [pathlib.Path(name).read_text() if os.path.exists(name) else "-" for name in ("state", "uploaded", "log")]
+print(f"attempt {attempt} rank {rank} finds", *found, flush=True)
+pathlib.Path("log").write_text(f"log-{rank}")
+if rank == "0":
+    for name in ("state", "uploaded"):
+        pathlib.Path(name).write_text(str(attempt))
+    print(f"saved {attempt};", flush=True)
+time.sleep(600 * (attempt < 4))
+"""
+
+
+@pytest.mark.suite("pods")
+def test_pods_get_the_files_of_the_first_pod_without_a_checkpoint(
+    operator: Operator, deepseek: Command, kubectl: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with governed_namespace(kubectl, tmp_path, pods=4) as governed:
+        kubectl("apply", "-n", governed.name, "-f", "-", stdin=jobs.SECRET)
+        governed.set_class(checkpoint=jobs.STORE)
+        write_files(tmp_path / "project", {"train.py": UNSEEN_SAVES, "uploaded": "0"})
+        monkeypatch.chdir(tmp_path / "project")
+        deepseek(
+            "-n", governed.name, "run", "--gpus", "0", "--nodes", "2", "--name", "job", "--detach", "--", "train.py"
+        )
+        job = TrainingJob(kubectl, governed.name, "job", {})
+
+        def check_start(attempt: int) -> None:
+            for rank in (0, 1):
+                found = wait_for_line(job, rank, rf"attempt {attempt} rank {rank} finds (.*)").split()
+                assert found[:2] == [str(attempt - 1)] * 2 and found[2] == f"log-{rank}"
+
+        wait_for_line(job, 0, "(saved 1;)")
+        wait_for_line(job, 1, "(attempt 1) rank")
+        deepseek("-n", governed.name, "restart", "job")
+        check_start(2)
+        for attempt, slot in ((3, 1), (4, 0)):
+            wait_for_line(job, 0, f"(saved {attempt - 1};)")
+            job.delete_pod(slot)
+            check_start(attempt)
