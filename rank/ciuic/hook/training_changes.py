@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import enum
 import os
+from dataclasses import replace
 from pathlib import Path
 
-from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
+from ciuic.ipc.checkpoint_directory import Briefing, TrainingFacts, TrainingStage
 from ciuic.protocol.variables import DIRECTORY_ENV
 
 
@@ -76,14 +77,22 @@ def _differ(old: str, new: str) -> bool:
     return bool(old and new) and old != new
 
 
-def normalize_model_name(briefing: Briefing, name: str) -> str:
+def name_model(briefing: Briefing, facts: TrainingFacts, saved: TrainingStage | None) -> TrainingFacts:
+    """Return facts with one spelling of the model's name. A model from the run's own save counts as that of `saved`."""
+    if saved is not None and _is_own_save(briefing, saved, facts.model_name):
+        first = saved.facts or TrainingFacts()
+        return replace(facts, model_name=first.model_name, model_samples=first.model_samples)
+    return replace(facts, model_name=_normalize_model_name(briefing, facts.model_name))
+
+
+def _normalize_model_name(briefing: Briefing, name: str) -> str:
     """Return one spelling for a model's path, which stays the same if the project is moved."""
     if briefing.project and Path(name).is_relative_to(briefing.project):
         return os.path.relpath(name, briefing.project)
     return name and os.path.normpath(name)
 
 
-def is_own_save(briefing: Briefing, saved: TrainingStage, name: str) -> bool:
+def _is_own_save(briefing: Briefing, saved: TrainingStage, name: str) -> bool:
     """Return whether a model's name is a checkpoint of this run, or the output directory of a stage."""
     path = Path(os.path.realpath(name))
     saves = filter(None, (saved.checkpoint, *briefing.earlier_saves))

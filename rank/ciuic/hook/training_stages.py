@@ -144,10 +144,7 @@ class NewStage:
         facts = self._own.facts
         if facts is None:
             return self._own
-        name = training_changes.normalize_model_name(self._briefing, facts.model_name)
-        if saved is not None and training_changes.is_own_save(self._briefing, saved, facts.model_name):
-            name = saved.facts.model_name if saved.facts else ""
-        return replace(self._own, facts=replace(facts, model_name=name))
+        return replace(self._own, facts=training_changes.name_model(self._briefing, facts, saved))
 
     def separate(self) -> None:
         """Make this a new stage, which leaves the previous one its identity and its checkpoint."""

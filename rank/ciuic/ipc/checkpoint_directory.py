@@ -52,6 +52,8 @@ class TrainingFacts:
     """A digest of the shapes of the parameters, never of their values."""
     data_digest: str = ""
     """A digest of the training data that does not depend on the order of its rows."""
+    model_samples: str = ""
+    """A digest of some values of each tensor that was loaded under `model_name`."""
 
 
 @dataclass(frozen=True)
