@@ -2,7 +2,6 @@
 
 import logging
 import math
-import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -17,7 +16,7 @@ from ciuic.protocol.variables import DIRECTORY_ENV, RESUME_ENV, build_resume_var
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
 from ciuic_agent.saves.disk import MAX_FILES, is_awaited
-from ciuic_agent.saves.periods import MAX_EARLY_BYTES, PeriodLog
+from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.restore.joint import JointRestore
 from ciuic_agent.saves.restore.observer import ResumeObserver
 from ciuic_agent.saves.restore.plan import RangeServer
@@ -479,6 +478,7 @@ class Attempt:
         findings = [finding for record in processes.observations for finding in record.findings]
         findings += self._check_later_saves(processes)
         latest = next((record for record in reversed(processes.observations) if record.stages), Observations())
+        restored_stages = self._loaded.stages if self._loaded else ()
         mirrors_results = watcher.tracker.has_written and not watcher.activity.steps  # It may have no state to save.
         return CheckpointUse(
             detected=bool(watcher.activity.directories) or part is not None or mirrors_results,
@@ -495,6 +495,7 @@ class Attempt:
             has_training_ended=bool(latest.stages) and not latest.stage_is_running,
             has_ignored_checkpoint=any(record.has_ignored_checkpoint for record in processes.observations),
             other_training=max((record.other_training for record in processes.observations), default=""),
+            displaced_offset=min(max(0, restored_stages[-1].offset), 2**62) if restored_stages else 0,
             has_other_facts=any(record.has_other_facts for record in processes.observations),
             overridden_edit=max((record.overridden_edit for record in processes.observations), default=""),
             unprotected_save=self._find_unprotected_save(processes),
@@ -565,15 +566,7 @@ class Attempt:
         if self._disk.skipped:
             cause = f"{name_files(sorted(self._disk.skipped))} is not stored, because the limit is {MAX_FILES:,} files."
             findings.append(Finding(cause, f"If you need it, pack its files into archives. Otherwise {EXCLUDE_IT}"))
-        for root, paths in watcher.outputs.left_out.items():
-            names = name_files([os.path.relpath(path, root) for path in sorted(paths)])
-            cause = (
-                f"A new pod would not get {names} in {root}, which the script wrote before its first step. Such files"
-                f" come back all or none, and there are over {format_bytes(MAX_EARLY_BYTES)} of them, or some are in a"
-                " subdirectory that is not stored."
-            )
-            remedy = "If the script cannot create them again, save the model and these files apart from the data."
-            findings += [Finding(cause, remedy)] if paths else []
+        findings += watcher.outputs.findings
         if watcher.large_directory:
             cause = (
                 f"More than {format_bytes(LARGE_MIRROR_BYTES)} besides the saves is stored for a pod, and a new pod"

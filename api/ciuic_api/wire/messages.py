@@ -535,6 +535,8 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """Says how a training that has begun in the place of the unfinished, restored one differs from it."""
     has_other_facts: bool = False
     """Whether it differs only in its model or data, so that `Directive.accepts_changes` would resume it."""
+    displaced_offset: Int64 = 0
+    """With `other_training`, the job's step at which the unfinished training began. All of its steps are lost."""
     overridden_edit: Sentence = ""
     """The change of an edit, such as "other data", if the script was ended because a resume would override it."""
     unprotected_save: Sentence = ""

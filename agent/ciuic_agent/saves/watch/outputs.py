@@ -11,16 +11,19 @@ files. In a *common* directory, such as /tmp, it leaves out all subdirectories t
 Only a disk that ends with the pod is searched. On a volume, a change says nothing about who has made it.
 """
 
+import logging
 import os
 import stat
 import tempfile
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX, choose_directory
+from ciuic.protocol.records import Finding
+from ciuic.protocol.units import format_bytes
 from ciuic_agent.saves import exclusions
 from ciuic_agent.saves.disk import MAX_FILES, Disk
 from ciuic_agent.saves.named_paths import list_named_paths
@@ -28,6 +31,9 @@ from ciuic_agent.saves.patterns import find_container, is_within, list_ancestors
 from ciuic_agent.saves.periods import MAX_EARLY_BYTES, PeriodLog, is_early, is_written
 from ciuic_api.wire.agent_config import AgentConfig
 
+logger = logging.getLogger(__name__)
+
+MAX_NAMED_FILES = 5
 MAX_OLD_FILES = 10_000
 """A subdirectory with more files from the image is searched only at the first checkpoint and at the end."""
 
@@ -53,8 +59,10 @@ class Outputs:
         """The output directory that this pod has chosen for each reported directory."""
         self._foreign_paths: Collection[str] = ()
         self._crowded: set[str] = set()
-        self.left_out: dict[str, set[str]] = {}
+        self._left_out: dict[str, set[str]] = {}
         """For each output directory whose early files are not kept, the files and subdirectories that have them."""
+        self.findings: tuple[Finding, ...] = ()
+        """The warning for each of these directories. Other threads may read it."""
         working_directory = config.working_directory or str(Path.cwd())
         self._named = list_named_paths(config.command, working_directory)
         common = set(map(os.path.realpath, (working_directory, os.path.expanduser("~"), "/tmp", tempfile.gettempdir())))  # noqa: PTH111 - it never raises
@@ -137,8 +145,7 @@ class Outputs:
 
     def _collect_directory(self, root: str, listed: Iterable[str], with_saves: Collection[str]) -> None:
         """Judge each file and subdirectory of the `listed` directories as a whole, unless it has a save."""
-        disk = self._disk
-        left_out = self.left_out.get(root, set())
+        left_out = self._left_out.get(root, set())
         early: dict[str, _Survey] = {}
         unsearched = []
         for directory in listed:
@@ -154,16 +161,39 @@ class Outputs:
                 if survey.has_early_file:
                     early[path] = survey
                 else:
-                    left_out.discard(path)
                     self._own(path, survey)
-        if not early:
-            return
-        has_data = root in self.left_out or sum(survey.early_bytes for survey in early.values()) > MAX_EARLY_BYTES
-        if has_data or any(self._has_early_file(root, path) for path in unsearched if path not in disk.journal.roots):
-            self.left_out = self.left_out | {root: left_out | early.keys()}
+        if early and root not in self._left_out and (obstacle := self._find_obstacle(root, early, unsearched)):
+            self._left_out[root] = left_out
+            self._warn(root, early, obstacle)
+        if root in self._left_out:
+            left_out.update(early)
             return
         for path, survey in early.items():
             self._own(path, survey)
+
+    def _find_obstacle(self, root: str, early: Mapping[str, _Survey], unsearched: Iterable[str]) -> str:
+        """Return why the early files cannot all come back, or an empty string if they can."""
+        if sum(survey.early_bytes for survey in early.values()) > MAX_EARLY_BYTES:
+            largest = max(early, key=lambda path: early[path].early_bytes)
+            return f"they exceed {format_bytes(MAX_EARLY_BYTES)}, and the largest is {largest}"
+        for path in unsearched:
+            if path not in self._disk.journal.roots and self._has_early_file(root, path):
+                return f"{path} has such files too, and is not in the output directory"
+        return ""
+
+    def _warn(self, root: str, early: Mapping[str, _Survey], obstacle: str) -> None:
+        # The small files are those that a script is least likely to create again.
+        paths = sorted(early, key=lambda path: (early[path].early_bytes, path))
+        names = [os.path.relpath(path, root) for path in paths]
+        more = f" and {len(names) - MAX_NAMED_FILES} more" if len(names) > MAX_NAMED_FILES else ""
+        cause = (
+            f"A new pod would not get the files that the script wrote to {root} before its first step"
+            f" ({', '.join(names[:MAX_NAMED_FILES])}{more}), because {obstacle}."
+        )
+        logger.warning("%s", cause)
+        remedy = "If the script cannot create them again, give it an output directory without downloaded data."
+        if self._disk.slot == 0:  # All pods run the same script, and each would repeat the warning with its own names.
+            self.findings += (Finding(cause, remedy),)
 
     def _own(self, path: str, survey: _Survey) -> None:
         """Own a path as a whole, or only its new files if it also has some from the image."""

@@ -9,7 +9,7 @@ import pytest
 from ciuic_agent.saves import exclusions
 from ciuic_agent.saves.named_paths import list_named_paths
 from ciuic_agent.saves.periods import MAX_EARLY_BYTES, Period, PeriodLog
-from ciuic_agent.saves.results import search
+from ciuic_agent.saves.results import search, upload
 from ciuic_agent.saves.results.search import EarlyFiles, Place, Saves, Search, select_files
 from ciuic_agent.saves.results.upload import ResultUpload, inherit_files
 from ciuic_api.wire.agent_config import StoreConfig
@@ -212,6 +212,6 @@ def test_an_earlier_file_without_its_chunk_is_named(tmp_path):
 
 
 def test_the_oldest_inherited_files_exceed_the_limit_but_no_model(monkeypatch):
-    monkeypatch.setattr(search, "MAX_BYTES", 1)
+    monkeypatch.setattr(upload, "MAX_BYTES", 1)
     files, excess = inherit_files({"old": stored(1), "new": stored(2), "model.pt": stored(1, 100)}, {})
     assert (list(files), excess) == (["model.pt", "new"], ["old"])
