@@ -5,8 +5,8 @@ continues only with --resume. They are the words of a command, or the fields and
 shows which files and variables a command reads, so those are not compared. Neither is a kind of input that the version
 of the record did not have.
 
-The *scripts* that a command names are no inputs, because a corrected script must continue an unfinished run. They are
-compared only once the run is complete, when a start would otherwise do nothing and succeed.
+So a corrected script continues an unfinished run. A complete run does nothing whatever was edited, and says so with its
+exit code.
 
 The run's directory decides if it has progress. Otherwise the store does, as on a new machine.
 """
@@ -45,8 +45,6 @@ LIVE_FIELDS = (
 """These fields do not change what is trained."""
 CHECKSUM_FIELD = "inputsChecksum"
 """The spec in the store's archive has the result of `compute_checksum` in this field."""
-SCRIPTS_FIELD = "scriptChecksums"
-"""The stored job, and the spec in the store's archive, have the result of `describe_scripts` in this field."""
 _RENDEZVOUS_OPTION = re.compile(
     r"""[\0 ](
         --standalone(?=[\0 ])
@@ -193,8 +191,6 @@ def continue_recorded(job: Json, previous: RecordedJob, stored: StoredRun | None
         status = status.model_copy(
             update={"state": State.SUSPENDED, "success": None, "completion_time": None, "results_uri": None}
         )
-    if status.state is State.COMPLETE:
-        _refuse_changed_scripts(job, previous.written)
     _protect_original(previous, status, is_forced=is_forced)
 
     # Every start has a new agent, so the planner has no outdated pod to replace.
@@ -261,7 +257,6 @@ def continue_stored(job: Json, stored: StoredRun, previous: RecordedJob | None, 
     if stored.spec.get(CHECKSUM_FIELD) not in checksums:
         raise ClientError(f"run {name} in {store} has another command, settings or data. {_offer_choices(name)}")
     if stored.is_complete:
-        _refuse_changed_scripts(job, stored.spec)
         return job | {"status": JobStatus(state=State.COMPLETE).to_json()}
     old_checkpoint = stored.spec.get("checkpoint")
     for field, option in PROTECTION_OPTIONS.items():
@@ -271,19 +266,6 @@ def continue_stored(job: Json, stored: StoredRun, previous: RecordedJob | None, 
                 f" that option, or add --resume {name} to continue without it"
             )
     return job
-
-
-def _refuse_changed_scripts(job: Json, completed: Json) -> None:
-    """Raise ClientError if a script differs from the one with which the run has completed, as far as that is known."""
-    before = completed.get(SCRIPTS_FIELD)
-    if not isinstance(before, dict):
-        return
-    if changed := [path for path, checksum in job[SCRIPTS_FIELD].items() if before.get(path, checksum) != checksum]:
-        name = job["metadata"]["name"]
-        raise ClientError(
-            f"run {name} is complete, but {', '.join(changed)} changed since it was last started, so its results are"
-            f" those of the old script. {_offer_choices(name)}"
-        )
 
 
 def _offer_choices(name: str) -> str:

@@ -31,6 +31,8 @@ from .run import Run, open_run
 from .runner import Runner
 from .signals import ECHO_SECONDS, USER_SIGNALS
 
+COMPLETED_EXIT_CODE = 99
+"""A completed command does nothing. Nothing shows which files it reads, so its results may be those before an edit."""
 REFRESH_SECONDS = 0.25
 LOGGED_WARNINGS = (Reason.DATA_UNUSED, Reason.TRAINER_LIMITED, Reason.TRAINER_WARNING)
 """The status only repeats these from the trainer's output, which the terminal has shown."""
@@ -41,9 +43,7 @@ def run_in_foreground(machine: Machine, job: LocalJob, alerts: Path | None, reap
     senders = read_senders(alerts) if alerts is not None else []
     run = open_run(machine, job)
     if run.job.status.state is State.COMPLETE:
-        print_hint(f"Run {run.name} is already complete. To train again, use --name NEW_NAME.")
-        _print_results(run)
-        return 0
+        return _report_completed(run)
     if run.job.spec.command:
         code = ForegroundCommand(run, senders, reaper, is_attached=job.is_attached).run()
     else:
@@ -52,6 +52,18 @@ def run_in_foreground(machine: Machine, job: LocalJob, alerts: Path | None, reap
         _die_of_signal(-code)
         return 128 - code  # PID 1 cannot signal itself.
     return code
+
+
+def _report_completed(run: Run) -> int:
+    """Say that a run has nothing left to do, and return the exit code."""
+    print_hint(f"Run {run.name} is already complete. To train again, use --name NEW_NAME.")
+    if run.job.spec.command:
+        print_hint(
+            f"Nothing was run, so edits of its files have had no effect. To run it again with them, add --resume"
+            f" {run.name}. To count this as a success, add `|| [ $? = {COMPLETED_EXIT_CODE} ]` after the command."
+        )
+    _print_results(run)
+    return COMPLETED_EXIT_CODE if run.job.spec.command else 0
 
 
 def _die_of_signal(number: int) -> None:

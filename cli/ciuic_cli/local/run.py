@@ -1,8 +1,8 @@
 """Opens a local run: takes its lock, lets `continuation.py` decide how it starts, and prepares its directory.
 
 Besides the usual fields, the stored job has its `inputs`, its `place` and its `recordVersion` (see
-`recorded_job.py`), `isNamed`, and the checksums of its scripts. Each start of a command without a name is a new run, so
-such a start also deletes old ones that have nothing to continue.
+`recorded_job.py`), and `isNamed`. Each start of a command without a name is a new run, so such a start
+also deletes old ones that have nothing to continue.
 """
 
 import dataclasses
@@ -26,7 +26,7 @@ from ciuic_operator.controller.parse_job import parse
 from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Job
 from ciuic_operator.planner.lifecycle.validation import find_spec_problem
-from deepseekjob.cluster.job_summary import JobSummary, get_command, read_status, summarize_job
+from deepseekjob.cluster.job_summary import JobSummary, read_status, summarize_job
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.machine import POLL_SECONDS, ROOT_ENV, Machine, RunDirectory, require_trainer
@@ -36,7 +36,6 @@ from deepseekjob.notices import report_hint
 
 from . import continuation
 from .manifest import LocalJob
-from .scripts import describe_scripts
 
 LOCK_SECONDS = 3.0
 """Views take the lock for a moment, and the agent of a killed runner keeps it until the ranks are gone."""
@@ -73,17 +72,11 @@ class Run:
         """Return where the run is in its store, if it has one."""
         return RunLocation.from_job(self.body)
 
-    @property
-    def checksums(self) -> Json:
-        """Return the fields that the run adds to its spec in the store's archive."""
-        scripts = self.body[continuation.SCRIPTS_FIELD]
-        return {continuation.CHECKSUM_FIELD: self.program_checksum, continuation.SCRIPTS_FIELD: scripts}
-
     def add_identity(self, config: AgentConfig) -> AgentConfig:
         """Add what lets a later start recognize the run, also in another directory or on another machine."""
         archived = config.archived_job
         if archived is not None:
-            archived = replace(archived, spec=archived.spec | self.checksums)
+            archived = replace(archived, spec=archived.spec | {continuation.CHECKSUM_FIELD: self.program_checksum})
         project = self.body["place"]["project"]
         return replace(config, project=project, program_checksum=self.program_checksum, archived_job=archived)
 
@@ -190,7 +183,6 @@ def _build_new_job(machine: Machine, local_job: LocalJob) -> Json:
         "metadata": body["metadata"] | identity,
         "recordVersion": RECORD_VERSION,
         "inputs": continuation.describe_inputs(body["spec"], place["project"]),
-        continuation.SCRIPTS_FIELD: describe_scripts(get_command(body["spec"]), place["project"]),
         "place": place,
         "isNamed": local_job.is_named,
         "arguments": list(local_job.arguments),

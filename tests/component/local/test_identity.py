@@ -97,7 +97,7 @@ def test_new_machine_continues_a_released_run_but_replaces_no_file(tmp_path: Pat
     finish(new, *store, *DECLARED)
     assert (new / "restored").read_text() == str(new / save)
     for project in ("third", "old"):
-        assert "already complete" in finish(tmp_path / project, *store)
+        assert "|| [ $? = 99 ]" in finish(tmp_path / project, *store, code=99)
 
 
 def test_new_machine_takes_over_a_killed_run_only_with_resume(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Owner
+from ciuic_cli.local.continuation import CHECKSUM_FIELD
 from ciuic_cli.local.manifest import LocalJob, build_local_job
 from ciuic_cli.local.run import Run, open_run
 from ciuic_store.backends.factory import open_store
@@ -63,7 +64,7 @@ def claim(run: Run, attempt: int = 1, *, has_checkpoint: bool = True) -> Run:
 
 def record_end(run: Run, state: State | None) -> None:
     assert run.location is not None
-    spec = run.body["spec"] | run.checksums
+    spec = run.body["spec"] | {CHECKSUM_FIELD: run.program_checksum}
     summary = RunSummary(
         namespace=NAMESPACE, name=run.name, uid=run.job.uid, created=1, updated=1, spec=spec, state=state
     )

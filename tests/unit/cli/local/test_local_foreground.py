@@ -121,9 +121,9 @@ def shell(guests: Guests, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shell]:
 
 
 @BOTH_KINDS
-def test_complete_run_succeeds_and_is_not_trained_again(shell: Shell, guests: Guests, kind: dict[str, Any]) -> None:
+def test_complete_run_is_not_trained_again(shell: Shell, guests: Guests, kind: dict[str, Any]) -> None:
     assert shell.run(SUCCEED, **kind) == 0
-    assert shell.run(**kind) == 0
+    assert shell.run(**kind) == (0 if kind else 99), "a command's files may have been edited"
     assert len(guests.agents) == 1
 
 

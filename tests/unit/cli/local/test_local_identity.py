@@ -15,7 +15,7 @@ from ciuic_api import API_VERSION, KIND
 from ciuic_api.status.job import State
 from ciuic_api.wire.messages import Owner
 from ciuic_cli.local import run as run_module
-from ciuic_cli.local.continuation import CHECKSUM_FIELD, SCRIPTS_FIELD, StoredRun, compute_checksum, describe_inputs
+from ciuic_cli.local.continuation import CHECKSUM_FIELD, StoredRun, compute_checksum, describe_inputs
 from ciuic_cli.local.manifest import build_local_job
 from ciuic_cli.local.one_machine import require_one_machine
 from ciuic_cli.local.run import Run, open_run, remove_hidden_files
@@ -61,8 +61,7 @@ def test_old_unnamed_runs_are_deleted_unless_they_can_continue(monkeypatch: pyte
 def test_name_is_safe_to_repeat_and_other_words_need_resume(status: Json) -> None:
     Path("train.py").write_text("first")
     first = start(leaves=status, name="job")
-    if status != COMPLETE:
-        Path("train.py").write_text("edited")
+    Path("train.py").write_text("edited")
     assert start(name="job").job.status.state == status["state"]
     with pytest.raises(ClientError, match=r"command changed.*--resume job"):
         start("python train.py --rate 2", name="job")
@@ -73,38 +72,6 @@ def test_name_is_safe_to_repeat_and_other_words_need_resume(status: Json) -> Non
     assert forced.program_checksum != first.program_checksum
     assert forced.job.status.accepts_changes
     assert not start("python train.py --rate 2", name="job").job.status.accepts_changes
-
-
-@pytest.mark.parametrize(
-    "line",
-    ["python src/train.py", "torchrun -m src.train", "sh -c 'python src/train.py|tee log'", "bash run.sh", "./launch"],
-)
-def test_completed_run_with_an_edited_script_is_refused(line: str) -> None:
-    Path("src").mkdir()
-    Path("src/train.py").write_text("first")
-    Path("run.sh").write_text('python "src/train.py" --out model.txt  # not other.py')
-    Path("launch").write_text("#!/bin/sh\nsh run.sh")
-    Path("launch").chmod(0o755)
-    Path("other.py").write_text("first")
-    Path("model.txt").write_text("first")
-    first = start(line, leaves=COMPLETE, name="job")
-    Path("other.py").write_text("edited")
-    Path("model.txt").write_text("trained")
-    Path("src/train.py").touch()
-    assert start(line, name="job").job.status.state is State.COMPLETE
-    Path("src/train.py").write_text("edited")
-    with pytest.raises(ClientError, match=r"src/train.py changed.*--resume job"):
-        start(line, name="job")
-    assert start(line, leaves=COMPLETE, resume="job").program_checksum == first.program_checksum
-    assert start(line, name="job").job.status.state is State.COMPLETE
-
-
-def test_completed_run_without_checksums_of_its_scripts_stays_complete() -> None:
-    Path("train.py").write_text("first")
-    run = start(name="job")
-    run.directory.write("job", {key: run.body[key] for key in run.body.keys() - {SCRIPTS_FIELD}} | {"status": COMPLETE})
-    Path("train.py").write_text("edited")
-    assert start(name="job").job.status.state is State.COMPLETE
 
 
 def test_name_without_progress_begins_again() -> None:

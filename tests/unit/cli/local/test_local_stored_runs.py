@@ -80,14 +80,9 @@ def test_released_run_continues_with_the_same_command_or_has_nothing_to_lose(sto
 
 @pytest.mark.parametrize("has_checkpoint", [False, True])
 def test_run_that_has_completed_elsewhere_is_not_trained_again(store: str, has_checkpoint: bool) -> None:
-    Path("train.py").write_text("first")
     record_end(claim(start(store), has_checkpoint=has_checkpoint), State.COMPLETE)
     change_machine("second")
-    Path("train.py").write_text("first")
     assert start(store).job.status.state is State.COMPLETE
-    Path("train.py").write_text("edited")
-    with pytest.raises(ClientError, match=r"train\.py changed"):
-        start(store)
     with pytest.raises(ClientError, match="another command"):
         start(store, "python other.py")
 
