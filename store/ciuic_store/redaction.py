@@ -40,7 +40,6 @@ REPORT_TEXT_FIELDS = frozenset(
         "unprotected_save",
         "other_training",
         "overridden_edit",
-        "directory",
         "source_line",
         "out_of_memory",
         "process",

@@ -41,6 +41,7 @@ class ResumeOutcome(enum.StrEnum):
     FAILED = "Failed"
 
 
+UNCOMPARED = "The script's variables were not compared."
 CONTINUED = (ResumeOutcome.VERIFIED, ResumeOutcome.LOADED)
 """The outcomes with which training is known to have continued from the checkpoint's step."""
 

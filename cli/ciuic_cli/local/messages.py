@@ -210,7 +210,7 @@ def describe_saved_work(job: Job, use: CheckpointUse, body: Json, *, has_failed_
         saved = "No save was seen."
     else:
         return "No save was seen, so the next start begins again."
-    if use.has_other_facts and use.has_ignored_checkpoint:
+    if use.overridden_edit or (use.has_other_facts and use.has_ignored_checkpoint):
         return f"{saved} To continue from it all the same:  {build_continuation(body, '--resume', job.name)}"
     if use.other_training:
         return f"{saved} Once the script trains as before, continue with:  {build_continuation(body)}"

@@ -7,7 +7,7 @@ from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.status.problems import Problem
-from ciuic_api.status.resume import CONTINUED
+from ciuic_api.status.resume import CONTINUED, UNCOMPARED, ResumeOutcome
 from deepseekjob.cluster.job_summary import JobSummary
 
 
@@ -58,9 +58,10 @@ class ProgressReporter:
                 and resume.outcome in CONTINUED
             ):
                 outcome = resume.describe_outcome()  # It changes if the comparison of the data arrives later.
-                texts[f"resume {resume.attempt} {outcome}"] = (
-                    f"Resumed from checkpoint {resume.checkpoint.step}: {outcome}."
-                )
+                text = f"Resumed from checkpoint {resume.checkpoint.step}: {outcome}."
+                if resume.outcome is ResumeOutcome.VERIFIED and not job.capabilities.has_managed_loop:
+                    text += f" {UNCOMPARED}"
+                texts[f"resume {resume.attempt} {outcome}"] = text
         elif job.state == State.RUNNING:
             texts[job.state] = f"Running on {format_count(job.nodes, 'pod')}."
         elif job.reason == Reason.BACK_OFF:  # Each wait is shown, although only its numbers differ.

@@ -480,12 +480,12 @@ def _render_advice(job: JobSummary, now: datetime, options: str) -> list[Rendera
         if job.state != State.COMPLETE:
             problems.append(failure)
     commands = list(filter(None, (job.suggest_command(problem, options) for problem in (None, *problems))))
-    if job.reason == Reason.RUN_HAS_OTHER_SETTINGS:
+    if job.reason == Reason.RUN_HAS_OTHER_SETTINGS and not is_local.get():  # A local run's remedy has its options.
         new_run, same_run = suggest_run_choices(job.namespace, job.name, options)
         parts += [
             Text(),
-            _render_command("start again", adapt_commands(new_run)),
-            _render_command("resume", adapt_commands(same_run)),
+            _render_command("start again", new_run),
+            _render_command("resume", same_run),
         ]
     elif commands:
         parts += [Text(), _render_command("next", commands[0])]

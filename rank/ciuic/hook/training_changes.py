@@ -5,11 +5,12 @@ stages decide what a difference in their model, data or settings means:
 
 | Origins | Cause of a difference | A resume for the script |
 | --- | --- | --- |
-| The same job and program | The script, as with an unseeded split or the next fold | is left out |
+| The same job and program | The script, as with the next fold | is left out |
 | The same job with another program | An edit, which the checkpoint would override | stops the job |
 | Another job or world size | A fork, or data that each rank holds a part of | takes place |
 
-A fact that either stage lacks is no difference.
+A fact that either stage lacks is no difference. Another learning rate stops the job in both of the first two cases,
+because a file or a ConfigMap can change it without an edit of the job.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ def describe_difference(saved: TrainingStage, stage: TrainingStage, author: Auth
     old, new = saved.facts, stage.facts
     if old is None or new is None:
         return ""
-    if _differ(old.model_name, new.model_name):
+    if _is_other_model(old, new, author):
         return f"the model {new.model_name:.150} instead of {old.model_name:.150}"
     if _differ(old.model_shapes, new.model_shapes):
         return "a model of another shape"
@@ -71,6 +72,15 @@ def describe_difference(saved: TrainingStage, stage: TrainingStage, author: Auth
     if author is Author.EDIT and saved.checksum != stage.checksum:
         return "other settings, such as the learning rate, the number of records or the trainable parameters"
     return ""
+
+
+def _is_other_model(old: TrainingFacts, new: TrainingFacts, author: Author) -> bool:
+    """Return whether a model is known to be another one. A script may copy the same one to a new path at each start."""
+    if not _differ(old.model_name, new.model_name):
+        return False
+    if old.model_samples and new.model_samples:
+        return old.model_samples != new.model_samples
+    return author is Author.EDIT
 
 
 def _differ(old: str, new: str) -> bool:

@@ -1,7 +1,7 @@
 """Observes which model a stage trains on which data, so that the job resumes only the training that it has saved.
 
 Rank 0 reads the facts, because each rank may hold another part of the model or the data. The other ranks get them at a
-meeting, which all leave with the same result. A fact that cannot be read, or may be new after each start, is unknown.
+meeting, which all leave with the same result. A fact that cannot be read is unknown.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ import hashlib
 import itertools
 import json
 import os
-import re
+import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
-from ciuic.ipc.checkpoint_directory import TrainingFacts, mask_timestamps
+from ciuic.ipc.checkpoint_directory import TrainingFacts
 from ciuic.ipc.rank_env import ATTEMPT
 
 from .patching import find_distributed, guarded
@@ -25,7 +25,9 @@ from .requested_saves.meetings import Meetings, Tally
 MEETING_TIMEOUT_SECONDS = 300.0
 """A rank that prepares its data for longer leaves the facts unknown."""
 MAX_NAME_CHARACTERS = 1024
-_TEMPORARY_DIRECTORY = re.compile(r"(^|/)tmp[a-z0-9_]{8}(/|$)")
+SAMPLES_PER_TENSOR = 64
+_MARKS_OF_PARTS = ("ds_shape", "_fsdp_flattened", "_local_tensor", "materialize")
+"""ZeRO-3, FSDP, DTensor and lazy modules give these attributes to a parameter whose values are not all here."""
 _meeting_numbers = itertools.count()
 
 
@@ -49,8 +51,7 @@ def agree_on_training(
 
     votes = {"lacks_state": "yes"} if lacks_state else {}
     if not distributed or distributed.get_rank() == 0:
-        facts = TrainingFacts(_read_name(model) or "", _read_shapes(model) or "", guarded(read_data_digest)() or "")
-        votes["facts"] = json.dumps(dataclasses.astuple(facts))
+        votes["facts"] = json.dumps(dataclasses.astuple(_read_facts(model, read_data_digest)))
     outcome = _meet(votes, distributed if world_size > 1 else None)
     return Agreement(TrainingFacts(*json.loads(outcome[0])), outcome[1]) if outcome else Agreement()
 
@@ -67,17 +68,42 @@ def _meet(votes: dict[str, str], distributed: Any) -> Any:
 
 
 def to_model_name(source: object) -> str:
-    """Return the name or path from which a model was loaded, or an empty string if it may be new after each start."""
+    """Return the name or path from which a model was loaded, or an empty string if it has none."""
     name = os.fspath(source) if isinstance(source, (str, os.PathLike)) else ""
-    is_dated = os.path.exists(name) and mask_timestamps(name) != name  # noqa: PTH110 - it accepts any text
-    return "" if is_dated or _TEMPORARY_DIRECTORY.search(name) or len(name) > MAX_NAME_CHARACTERS else name
+    return name if len(name) <= MAX_NAME_CHARACTERS else ""
+
+
+def _read_facts(model: Any, read_data_digest: Callable[[], str]) -> TrainingFacts:
+    pretrained = _find_pretrained(model)
+    return TrainingFacts(
+        model_name=to_model_name(pretrained.name_or_path) if pretrained is not None else "",
+        model_shapes=_read_shapes(model) or "",
+        data_digest=guarded(read_data_digest)() or "",
+        model_samples=(pretrained is not None and _read_samples(pretrained)) or "",
+    )
 
 
 @guarded
-def _read_name(model: Any) -> str:
-    """Return the name of the outermost pretrained model. An adapter or a class of the script may wrap it."""
-    sources = (vars(module).get("name_or_path") for module in model.modules())
-    return to_model_name(next(filter(None, sources), ""))
+def _find_pretrained(model: Any) -> Any:
+    """Return the outermost pretrained model, or None. An adapter or a class of the script may wrap it."""
+    return next((module for module in model.modules() if vars(module).get("name_or_path")), None)
+
+
+@guarded
+def _read_samples(model: Any) -> str:
+    """Return a digest of some values of each loaded tensor, or an empty string if this rank lacks any of them."""
+    torch: Any = sys.modules["torch"]
+    parameters = list(model.parameters())
+    if any(item.is_meta or any(hasattr(item, mark) for mark in _MARKS_OF_PARTS) for item in parameters):
+        return ""
+    # transformers marks what it has loaded, as opposed to a new head or an adapter, which are random.
+    loaded = [item for item in parameters if getattr(item, "_is_hf_initialized", False)] or parameters
+    samples = []
+    for parameter in loaded:
+        values = parameter.data.as_subclass(torch.Tensor).reshape(-1)
+        half = (len(values) + 1) // 2  # The rows of added tokens are random too, and come last.
+        samples.append(values[: half : max(1, half // SAMPLES_PER_TENSOR)].float().tolist())
+    return hashlib.sha256(repr(samples).encode()).hexdigest()[:16] if samples else ""
 
 
 @guarded

@@ -252,6 +252,7 @@ def test_every_string_in_a_report_is_redacted_or_a_known_identifier() -> None:
         "cluster",
         "code",
         "compatibility_key",
+        "directory",
         "frames",
         "group",
         "launcher",

@@ -10,7 +10,8 @@ from ciuic_api.status.resume import ResumeStatus
 from ciuic_operator.model.plan import Notice, Plan, fail_job
 from ciuic_operator.model.world import World
 
-SEED_ADVICE = "If the script splits or preprocesses its data at random, give that a seed."
+SEED_ADVICE = "If the script draws its data with a generator of its own, such as default_rng(), give that a seed."
+"""The hook repeats only the global generators."""
 
 
 def refuse_overridden_edit(world: World) -> Plan | None:
@@ -19,12 +20,18 @@ def refuse_overridden_edit(world: World) -> Plan | None:
     change = next((use.overridden_edit for use in world.checkpoint_uses if use.overridden_edit), None)
     if change is None:
         return None
-    new_run, same_run = suggest_run_choices(job.namespace, job.name)
-    cause = f"Since the job was edited, the script trains with {change}. Its checkpoint is of the earlier training."
-    remedy = (
-        f"To start from step 0 with the edit, run `{new_run}`. To continue with the checkpoint's weights and learning"
-        f" rate, run `{same_run}`, or undo the edit."
-    )
+    cause = f"The script now trains with {change}, but its checkpoint is of the earlier training."
+    if world.is_attended:
+        remedy = (
+            "To start from step 0 with the change, use --name NEW_NAME. To continue with the checkpoint's weights and"
+            f" learning rate, undo the change or add --resume {job.name}."
+        )
+    else:
+        new_run, same_run = suggest_run_choices(job.namespace, job.name)
+        remedy = (
+            f"To start from step 0 with the change, run `{new_run}`. To continue with the checkpoint's weights and"
+            f" learning rate, run `{same_run}`, or undo the edit if you have edited the job."
+        )
     return fail_job(world, job.status, Reason.RUN_HAS_OTHER_SETTINGS, Notice(cause, remedy=remedy))
 
 

@@ -28,7 +28,15 @@ from ciuic.protocol.records import Finding, StateVerdict
 from ciuic_api.reasons import RESUME_SETTING, Reason
 from ciuic_api.status.job import TERMINAL, JobStatus, State
 from ciuic_api.status.problems import REMEDY_MAX
-from ciuic_api.status.resume import CAUSE_MAX, CONTINUED, HISTORY_CAUSE_MAX, ResumeOutcome, ResumeResult, ResumeStatus
+from ciuic_api.status.resume import (
+    CAUSE_MAX,
+    CONTINUED,
+    HISTORY_CAUSE_MAX,
+    UNCOMPARED,
+    ResumeOutcome,
+    ResumeResult,
+    ResumeStatus,
+)
 from ciuic_api.wire.messages import ResumeEvidence
 from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan, find_general_remedy
 from ciuic_operator.model.status import (
@@ -172,7 +180,7 @@ def _judge_state(evidence: Sequence[ResumeEvidence], step: int | None, saved_ste
     if verdict is StateVerdict.MATCH:
         is_data_compared = any(pod.is_batch_equal for pod in evidence)
         last_parts = ", learning rate and next batch" if is_data_compared else " and learning rate"
-        cause = f"{summary} The trainable weights, optimizer{last_parts} match. Nothing else was compared."
+        cause = f"{summary} The trainable weights, optimizer{last_parts} match. {UNCOMPARED}"
         return Judgment(ResumeOutcome.VERIFIED, cause, step=step, is_data_compared=is_data_compared)
     obstacle = worst.state_cause or "The training state could not be compared."
     return Judgment(ResumeOutcome.LOADED, join_sentences(summary, obstacle), step=step)

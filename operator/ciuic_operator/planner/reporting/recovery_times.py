@@ -234,6 +234,8 @@ def _record_script_resume(world: World, record: Goodput, after: JobStatus) -> tu
     if after.restored is not None or world.counts_steps:
         step = min(step, get_counting_origin(after))
     step = max(first_steps, default=step)
+    # A training that starts over in the place of another one gets the step numbers after that one's checkpoint.
+    step = min([step, *(use.displaced_offset for use in world.checkpoint_uses if use.other_training)])
     lost = goodput.count_lost_steps(record, step) if record.attempt else 0
     history = []
     for entry in after.failure_history:

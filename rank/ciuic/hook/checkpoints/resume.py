@@ -5,7 +5,8 @@
 - The stage gets that stage's checkpoint.
 - The stage is *refused* its progress, with a cause and a remedy.
 - The stage is another training. If it begins in the place of an unfinished one, that one is *displaced*.
-- The checkpoint would override an edit of the job. The process ends, and the user chooses.
+- The checkpoint would override an edit of the job, or another learning rate. The
+  process ends, and the user chooses.
 
 A script may still load a checkpoint by itself. So a refusal, or a displacement within one directory, is reported only
 when the first step shows that the stage has started over. If the job must resume, the process then ends.
@@ -58,8 +59,9 @@ class Resume:
         """The unfinished stage in whose place the running one is about to train."""
         self._difference = ""
         """How the running stage differs in its facts from the one whose checkpoint it would have been given."""
-        self._before_edit: TrainingStage | None = None
-        """The stage that the running one continues for the script, if the job was edited in between."""
+        self._checks_rate = False
+        """Whether the running stage continues one for the script whose learning rates it must have."""
+        self._is_rate_tuned = False
         self._origin = ""
         """The origin of the running stage. It is recorded only once the edit is known not to be overridden."""
 
@@ -82,7 +84,7 @@ class Resume:
         The options are those of `checkpoints.begin_stage`.
         """
         self._difference = ""
-        self._before_edit = None
+        self._checks_rate = False
         self._origin = new.stage.origin
         checkpoint = self._find_checkpoint(new, is_trial, has_whole_state, obstacle)
         if checkpoint is not None and not requested and not self._is_same_training(new):
@@ -102,14 +104,18 @@ class Resume:
         author, self._difference = new.compare(previous)
         if author is Author.EDIT and self._difference:
             self._refuse_edit(self._difference)
-        if author is Author.EDIT and previous.learning_rates:  # The optimizers may not exist yet.
-            self._before_edit = previous
+        if author is not None and not self._difference and previous.learning_rates:  # The optimizers may not exist yet.
+            self._checks_rate = True
             new.stage = replace(new.stage, origin=previous.origin, learning_rates=previous.learning_rates)
         return not self._difference
 
+    def note_tuned_rate(self) -> None:
+        """Accept any learning rate in this process, because a tuner has chosen it, and may choose another each time."""
+        self._is_rate_tuned = True
+
     @guarded
     def check_learning_rate(self, optimizer: object) -> None:
-        """Record the rate with which an optimizer was created, and end the process if an edit has changed it.
+        """Record the rate with which an optimizer was created, and end the process if the checkpoint overrides it.
 
         Call this before each update. A checkpoint replaces the rates of the optimizer's groups, but not its defaults.
         """
@@ -119,14 +125,15 @@ class Resume:
         rate = getattr(optimizer, "defaults", {}).get("lr")
         rates = stage.learning_rates
         if isinstance(rate, float) and rate not in rates and len(rates) < MAX_LEARNING_RATES:
-            if self._before_edit is not None and self.is_loading:
+            is_checked = self._checks_rate and self.is_loading and not self._is_rate_tuned
+            if is_checked and not _has_rate(optimizer, rate):
                 self._refuse_edit(f"the learning rate {rate:g} instead of {' and '.join(f'{old:g}' for old in rates)}")
             rates = (*rates, rate)
         if (rates, self._origin) != (stage.learning_rates, stage.origin):
             self._stages.replace_current(replace(stage, learning_rates=rates, origin=self._origin))
 
     def _refuse_edit(self, change: str) -> NoReturn:
-        log(f"ending the script, because it trains with {change} since the job was edited")
+        log(f"ending the script, because it trains with {change}, which its checkpoint would override")
         self._record.update(overridden_edit=change)
         self._end_process()
 
@@ -208,6 +215,11 @@ class Resume:
             remedy = "It starts over. To let it continue, give each start the same model and data."
         self._findings.add(Finding(cause, remedy, affects_resume=True))
         self._stages.mark_abandoned(displaced)
+
+
+def _has_rate(optimizer: object, rate: float) -> bool:
+    """Return whether the loaded groups of an optimizer began with a rate. It may have had no update before its save."""
+    return any(group.get("initial_lr", group.get("lr")) == rate for group in getattr(optimizer, "param_groups", ()))
 
 
 def _is_other_checkpoint(requested: object, checkpoint: str) -> bool:

@@ -11,9 +11,10 @@ from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingFacts
 
-FACTS = TrainingFacts("org/base", "shapes", "rows")
+FACTS = TrainingFacts("org/base", "shapes", "rows", "values")
 OTHER_DATA = replace(FACTS, data_digest="other rows")
-OTHER_FACTS = [replace(FACTS, model_name="org/large"), replace(FACTS, model_shapes="wider"), OTHER_DATA]
+OTHER_MODEL = replace(FACTS, model_name="org/large", model_samples="other values")
+OTHER_FACTS = [OTHER_MODEL, replace(FACTS, model_shapes="wider"), OTHER_DATA]
 EDITED = {"program_checksum": 1}
 
 
@@ -36,8 +37,9 @@ class Job:
     def seen(self):
         return self.events.record.observations
 
-    def train(self, facts=FACTS, *, setting=0, rate=0.1, requested=None, finishes=False, out="out", **briefing):
+    def train(self, facts=FACTS, *, setting=0, rate=0.1, requested=None, finishes=False, out="out", **options):
         """Return the attempt whose checkpoint the stage is given, or None."""
+        is_tuned, groups, briefing = options.pop("is_tuned", False), options.pop("groups", []), options
         self.attempt += 1
         directory = self.base / f"attempt-{self.attempt}"
         directory.mkdir()
@@ -46,9 +48,11 @@ class Job:
         write_instruction(directory, replace(Briefing("uid", stages, marks=self.marks, step=len(stages)), **briefing))
         write_instruction(directory, processes.Reply(10**6), os.getpid())
         self.events = events = CheckpointEvents()
+        if is_tuned:
+            events.resume.note_tuned_rate()
         checkpoint = events.begin_stage("Trainer", self.base / out, [setting], facts=facts, requested=requested)
         events.report_first_step(events.stages.to_job_step(10 if checkpoint else 0))
-        events.resume.check_learning_rate(SimpleNamespace(defaults={"lr": rate}))
+        events.resume.check_learning_rate(SimpleNamespace(defaults={"lr": rate}, param_groups=groups))
         stage = events.stages.current
         self.saved[stage.identity] = replace(
             stage, checkpoint=f"{stage.directory}/{self.attempt}", step=stage.offset + 10
@@ -121,15 +125,15 @@ def test_local_run_is_compared_on_any_machine_unless_its_command_was_changed(job
 def test_model_from_the_own_checkpoint_is_no_change(job, monkeypatch, name):
     monkeypatch.chdir(job.base)
     job.train()
-    assert job.train(replace(FACTS, model_name=name)) == 1
+    assert job.train(replace(OTHER_MODEL, model_name=name)) == 1
     assert job.train() == 2
-    assert job.train(replace(FACTS, model_name="out/other-base")) is None
+    assert job.train(replace(OTHER_MODEL, model_name="out/other-base")) is None
 
 
 @pytest.mark.parametrize(("before", "after"), [("./base/", "base"), ("/old/base", "/new/base")])
 def test_same_model_under_another_path_is_no_change(job, before, after):
     job.train(replace(FACTS, model_name=before), project="/old")
-    assert job.train(replace(FACTS, model_name=after), project="/new") == 1
+    assert job.train(replace(OTHER_MODEL, model_name=after), project="/new") == 1
 
 
 @pytest.mark.parametrize("change", [*({"facts": facts} for facts in OTHER_FACTS), {"setting": 1}, {"rate": 0.001}])
@@ -167,3 +171,35 @@ def test_other_edit_resumes_and_is_then_no_edit_anymore(job):
 def test_checkpoint_without_facts_resumes_after_any_edit(job):
     job.train(None)
     assert job.train(setting=1, rate=0.001, **EDITED) == 1
+
+
+@pytest.mark.parametrize("edit", [{}, EDITED])
+def test_model_with_the_same_values_resumes_under_any_name(job, edit):
+    job.train()
+    assert job.train(replace(FACTS, model_name="/scratch/job-7/model"), **edit) == 1
+
+
+def test_other_name_without_samples_counts_only_after_an_edit(job):
+    job.train(replace(FACTS, model_samples=""))
+    assert job.train(replace(OTHER_MODEL, model_samples="")) == 1
+    with pytest.raises(SystemExit):
+        job.train(**EDITED)
+
+
+@pytest.mark.parametrize("place", [{}, {"project": "/project"}])
+def test_rate_that_a_file_has_changed_is_refused_until_it_is_undone_or_accepted(job, place):
+    job.train(**place)
+    with pytest.raises(SystemExit):
+        job.train(rate=0.001, **place)
+    assert job.seen.overridden_edit == "the learning rate 0.001 instead of 0.1"
+    assert job.train(**place) == 1
+    assert job.train(rate=0.001, accepts_changes=True, **place) == 3
+    assert job.train(rate=0.001, **place) == 4
+
+
+@pytest.mark.parametrize(
+    "options", [{"job_uid": "fork"}, {"requested": True}, {"is_tuned": True}, {"groups": [{"initial_lr": 0.001}]}]
+)
+def test_other_rate_resumes_if_it_is_wanted_or_not_overridden(job, options):
+    job.train()
+    assert job.train(rate=0.001, **options) == 1

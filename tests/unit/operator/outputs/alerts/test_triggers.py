@@ -4,6 +4,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace as changed
 
@@ -15,6 +16,7 @@ from ciuic_api.status.goodput import Goodput, ProgressMark
 from ciuic_api.status.job import Failure, RestartCounts, SlowRank
 from ciuic_api.wire.messages import (
     AgentState,
+    CheckpointUse,
     Diagnostics,
     GpuFault,
     LogObservation,
@@ -184,6 +186,10 @@ def test_recovery_alert_has_the_lost_steps_of_the_status(kind: str) -> None:
     (alert,) = get_alerts(resumed)
     assert (alert.step, alert.checkpoint_step, alert.lost_steps) == (17, 10, 7)
     assert planner.plan(resumed).status.lost_steps == 7
+    if not spec(**KINDS[kind]).capabilities.has_managed_loop:
+        use = CheckpointUse(other_training="The script now trains with other data.", displaced_offset=2)
+        other = {slot: msgspec.structs.replace(item, checkpoint_use=use) for slot, item in train(2, 11, 10).items()}
+        assert advance(started, other).lost_steps == 15, "a training that starts over loses all of its steps"
 
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if spec(**KINDS[kind]).capabilities.has_store])

@@ -36,6 +36,12 @@ def test_ended_script_is_neither_restarted_nor_complete(exit_code):
     assert all(text in plan.message for text in ("other data", "--new-run", "--same-run"))
 
 
+def test_remedy_on_one_machine_names_its_own_options():
+    ended = exited_report(0, 1, checkpoint_use=CheckpointUse(overridden_edit="the learning rate 0.001 instead of 0.1"))
+    plan = planner.plan(replace(world(job(status(**PROGRESS), **SCRIPT), PODS, {0: ended}), is_attended=True))
+    assert "--resume" in plan.message and "--name NEW_NAME" in plan.message and "kubectl" not in plan.message
+
+
 def test_refused_job_waits_for_a_choice_or_another_edit():
     assert retry().state is State.FAILED
     edited = retry(**EDIT)

@@ -179,7 +179,9 @@ def test_setting_that_defeats_the_resume_makes_it_unverified() -> None:
     assert script.outcome is ResumeOutcome.UNVERIFIED
 
 
-@pytest.mark.parametrize(("is_equal", "text"), [(True, "next batch match."), (None, "and learning rate match.")])
+@pytest.mark.parametrize(
+    ("is_equal", "text"), [(True, "next batch match. The script's variables"), (None, "and learning rate match.")]
+)
 def test_verified_resume_names_what_was_compared(is_equal: bool | None, text: str) -> None:
     script = Script().restart()
     script.report(1, MATCH, MATCH | {"is_batch_equal": is_equal})
