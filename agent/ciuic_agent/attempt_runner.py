@@ -297,6 +297,8 @@ class AttemptRunner:
             parents.release("The pod is stopping.")
         elif is_waiting and directive.run and not directive.is_warm:
             parents.release("The job restarts cold.")
+        elif is_waiting and parents.has_other_hash_seed(directive):
+            parents.release("The command was started with the PYTHONHASHSEED of another run.")
         elif directive.stop and not directive.keeps_warm and not is_waiting:
             parents.release("The command was stopped.")
         elif is_waiting or directive.stop or directive.attempt > local.attempt:

@@ -7,6 +7,7 @@ import random
 import shutil
 import socket
 import uuid
+import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -48,6 +49,7 @@ RENDEZVOUS_PORTS = range(20000, 30000)
 WARM_UP_ATTEMPT = 0
 """Real attempts are numbered from 1."""
 MAX_PORT_TRIES = 100
+HASH_SEED_ENV = "PYTHONHASHSEED"
 LISTEN_BACKLOG = 65535
 """The listen backlog for ranks that connect before rank 0 is ready. The kernel may lower it."""
 
@@ -310,7 +312,7 @@ class Launcher:
         if directory.is_symlink():
             directory.unlink()
         shutil.rmtree(directory, ignore_errors=True)
-        variables = {launchers.WARM_UP_ENV: "1"}
+        variables = {launchers.WARM_UP_ENV: "1", HASH_SEED_ENV: self.choose_hash_seed(directive)}
         if self._config.checkpoint_directory is not None:
             variables[DIRECTORY_ENV] = self._config.checkpoint_directory
         return self.prepare_ranks(placeholder, variables)
@@ -354,6 +356,15 @@ class Launcher:
             write_instruction(directory, RankVariables(tuple(_select_own_variables(spec.environ) for spec in specs)))
         shell.record_environs(directory, self._environ, {spec.number: spec.environ for spec in specs})
 
+    def choose_hash_seed(self, directive: Directive) -> str:
+        """Return the user's PYTHONHASHSEED, or else that of the run, so that a set has the same order after a restart.
+
+        Until an attempt starts, it is expected to continue the run of the one before it.
+        """
+        run_ids = [link.run_id for link in directive.lineage if link.attempt <= directive.attempt]
+        run_id = (run_ids and run_ids[-1]) or derive_run_id(self._config.job_uid)
+        return self._environ.get(HASH_SEED_ENV, str(zlib.crc32(run_id.encode())))
+
     def _build_attempt_environ(self, directive: Directive, variables: Mapping[str, str]) -> dict[str, str]:
         """Return the environment that all ranks of an attempt share."""
         config = self._config
@@ -367,6 +378,7 @@ class Launcher:
             environ.setdefault("OMP_NUM_THREADS", "1")  # The agent takes the place of torchrun, which sets this.
         if self._uses_startup_hook:
             environ[ATTEMPT_DIR] = str(directory)
+            environ.setdefault(HASH_SEED_ENV, self.choose_hash_seed(directive))
             environ[rank_env.DISABLED_ADAPTERS] = " ".join(config.disabled_adapters)
         if self.command:
             address, _, port = directive.rendezvous.rpartition(":")
@@ -528,12 +540,14 @@ class Launcher:
 
 
 class AttachedLauncher(Launcher):
-    """Starts a local command as its user has typed it. It gains only the hook and the variables that the hook reads."""
+    """Starts a local command as its user has typed it. It gains only the hook, its variables and a hash seed."""
 
     def build_node_spec(self, first: RankSpec) -> RankSpec:
         given = self.filter_environ()
         ours = _select_own_variables(super().build_node_spec(first).environ)
         environ = given | ours | {launchers.ATTACHED: "1"}
+        if HASH_SEED_ENV in first.environ:
+            environ[HASH_SEED_ENV] = first.environ[HASH_SEED_ENV]
         del environ["CIUIC_SCRATCH_PATH"]  # It marks the processes that end with the agent.
         environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(SITE_DIR), given.get("PYTHONPATH"))))
         return RankSpec(first.number, (*self.command, *self.expand_resume_args(environ)), environ, first.progress_file)

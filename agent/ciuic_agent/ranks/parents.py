@@ -45,7 +45,7 @@ from ciuic.ipc.files import read_file
 from ciuic.ipc.fork_points import ForkPlan, Request
 from ciuic.ipc.processes import Evidence, ProcessRecord
 from ciuic.system import procfs
-from ciuic_agent.ranks.launch import WARM_UP_ATTEMPT, Launcher, RankSpec
+from ciuic_agent.ranks.launch import HASH_SEED_ENV, WARM_UP_ATTEMPT, Launcher, RankSpec
 from ciuic_agent.ranks.processes import (
     ExitNotifier,
     RankProcess,
@@ -392,6 +392,12 @@ class CommandParents:
     def _can_verify_resume(self, seen: Observations) -> bool:
         has_evidence = bool(seen.stages and seen.reports_saves and seen.first_steps)
         return has_evidence and self._config.capabilities.has_checkpoint_directory
+
+    def has_other_hash_seed(self, directive: Directive) -> bool:
+        """Return whether the kept command was started for another run. An interpreter cannot change its hash seed."""
+        if self._origin is None or not self._kept_pids or not directive.lineage:
+            return False
+        return self._origin.environs[0].get(HASH_SEED_ENV) != self._launcher.choose_hash_seed(directive)
 
     def begin_attempt(self) -> None:
         """Note which processes were kept, before the agent starts its own checks."""

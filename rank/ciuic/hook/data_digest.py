@@ -8,6 +8,7 @@ Invariants
 ----------
 - The same rows give the same digest in every process, however they are laid out in memory.
 - Data of any other kind, or beyond `MAX_BYTES`, has no digest. Of a subset of such data, the indices are read instead.
+  Of a large Arrow table, a small selection is read row by row.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ MAX_BYTES = 512 * 2**20
 VALUE_BYTES = 256
 """Each value, such as a text or a list of tokens, counts as at least this size, because it takes a call to read."""
 TENSOR_BYTES = 2048
+SLICE_BYTES = 16384
+"""The cost of an Arrow value that is read by itself."""
 PYTHON_NUMBER_BYTES = 32
 MAX_DEPTH = 16
 _VOLATILE_TEXT = re.compile(rb"/\S*/(?=[^\s/]+\Z)|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}\Z")
@@ -86,6 +89,7 @@ class _Reader:
     def __init__(self, is_used: Callable[[str], bool]) -> None:
         self._is_used = is_used
         self._remaining_bytes = MAX_BYTES
+        self._has_subset = False
 
     def _spend(self, values: int, size_bytes: int = 0) -> None:
         """Account for data before it is read."""
@@ -122,6 +126,7 @@ class _Reader:
     def _read_subset(self, dataset: object, indices: Any) -> list[int]:
         if not isinstance(indices, (list, tuple, range)) and not _is_array(indices):
             raise _UnknownDataError
+        self._has_subset = True
         self._spend(len(indices))
         positions = list(map(int, indices.tolist() if _is_array(indices) else indices))
         try:
@@ -199,17 +204,30 @@ class _Reader:
 
     def _read_arrow_dataset(self, dataset: Any) -> list[int]:
         """Read the whole table in its stored order, which is the fastest for a mapped file, and then select rows."""
-        table = dataset.data.table
-        columns = [table[name] for name in sorted(table.column_names) if self._is_used(name)]
+        names = [name for name in sorted(dataset.data.column_names) if self._is_used(name)]
+        selection = dataset._indices
+        remaining_bytes = self._remaining_bytes
+        try:
+            rows = self._read_arrow_table(dataset.data.table, names)
+        except _UnknownDataError:
+            if selection is None or not selection.num_rows or self._has_subset:  # Stored digests have its indices.
+                raise
+            self._remaining_bytes = remaining_bytes
+            self._spend(0, selection.num_rows * len(names) * SLICE_BYTES)
+            # Arrow's own `take` would first copy all chunks into one.
+            return self._read_arrow_table(dataset.data.fast_gather(selection.column(0).to_pylist()), names)
+        if selection is None:
+            return rows
+        self._spend(selection.num_rows)
+        return [rows[position] for position in selection.column(0).to_numpy().tolist()]
+
+    def _read_arrow_table(self, table: Any, names: Sequence[str]) -> list[int]:
+        columns = [table[name] for name in names]
         self._spend(table.num_rows * len(columns))  # This comes first, because measuring a large table takes long.
         self._spend(0, sum(column.nbytes for column in columns))
-        rows = _join_columns(
+        return _join_columns(
             [[checksum for chunk in column.chunks for checksum in self._read_arrow(chunk)] for column in columns]
         )
-        if dataset._indices is None:
-            return rows
-        self._spend(dataset._indices.num_rows)
-        return [rows[position] for position in dataset._indices.column(0).to_numpy().tolist()]
 
     def _read_arrow(self, values: Any) -> list[int]:
         """Return a checksum for each value of an Arrow array."""

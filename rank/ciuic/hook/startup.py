@@ -6,7 +6,8 @@ Lifecycle
    `install` before it runs its own code.
 2. The process finds out what it is. A launcher, such as torchrun, is fitted to the job. A process with LOCAL_RANK, or
    one that joins a process group, registers as a worker. A child of a training process, such as a data loader, gets no
-   hook. Workers that were started incorrectly are held before they train. Each process records how it ends.
+   hook. Workers that were started incorrectly are held before they train. Each process records how it ends. A
+   program's random generators are seeded, so that a resume can repeat them. See `seeds`.
 3. When the script imports a library that we know, the hook imports `libraries`, and wraps the functions that show
    steps, phases and saves.
 4. At its fork point, a worker becomes a parent, and a child continues as the worker. See `fork_point`.
@@ -39,6 +40,7 @@ from . import exits, frameworks, launcher_support, registration
 from .entry_points import find_entry_points
 from .patching import after_import, before_call, before_import, guarded, wrap
 from .pending_files import pending_files
+from .resume import seeds
 
 
 def install() -> None:
@@ -139,16 +141,24 @@ def _report_step(original: Callable[..., Any], /, *args: Any, **metrics: Any) ->
         divergence.note_metrics(record.step, {name: getattr(record, name) for name in names})
 
 
+def _read_arguments() -> list[str]:
+    return os.fsdecode(Path("/proc/self/cmdline").read_bytes()).split("\0")[1:-1]
+
+
+def _is_multiprocessing_child(arguments: Sequence[str]) -> bool:
+    return any(argument.startswith("from multiprocessing.") for argument in arguments)
+
+
 def _register_command_line(process: registration.Registration) -> None:
     """Record whether this process is a launcher or another program, as far as its command line shows that."""
-    arguments = os.fsdecode(Path("/proc/self/cmdline").read_bytes()).split("\0")[1:-1]
+    arguments = _read_arguments()
     program = find_program(arguments)
     launcher = find_launcher(arguments)
     if (launcher or program in frameworks.FRONT_ENDS) and "LOCAL_RANK" not in os.environ:
         launcher_support.remove_node_position()
     if launcher:
         process.register_launcher(launcher)
-    elif not any(argument.startswith("from multiprocessing.") for argument in arguments):
+    elif not _is_multiprocessing_child(arguments):
         process.register_program(is_tool=program in (None, "pip", "pip3"))
 
 
@@ -170,6 +180,9 @@ def _install(directory: Path) -> None:
     if mpi_variables:
         process.register_mpi_process()
     _register_command_line(process)
+    arguments = _read_arguments()
+    if not find_launcher(arguments) and not _is_multiprocessing_child(arguments):
+        seeds.install(directory, find_program(arguments), arguments)
     launcher_support.install(directory)
     _watch_libraries(is_in_ray=False)
     if not mpi_variables and (launcher_support.is_warming_up() or _has_fork_plan(directory)):

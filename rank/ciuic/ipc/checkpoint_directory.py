@@ -57,6 +57,22 @@ class TrainingFacts:
 
 
 @dataclass(frozen=True)
+class Seed:
+    """The number from which the hook has seeded a process, and what identifies that process after a restart."""
+
+    rank: int
+    program: str
+    """The name of the script or module, without its directory."""
+    arguments: int
+    """The checksum of its arguments."""
+    repetition: int
+    """How often the rank had started the program with these arguments earlier in the attempt."""
+    is_first: bool
+    """Whether it had not started the program with any arguments."""
+    number: int
+
+
+@dataclass(frozen=True)
 class TrainingStage:
     """One training loop of a script, such as the fine-tuning before a preference optimization."""
 
@@ -83,6 +99,8 @@ class TrainingStage:
     other settings, or if a training with other facts had it first."""
     learning_rates: tuple[float, ...] = ()
     """The rates with which the script has created the optimizers that have made an update."""
+    seeds: tuple[Seed, ...] = ()
+    """The seeds of the processes that have trained the stage. Each pod keeps only those of its own ranks."""
 
     @property
     def checksum(self) -> str:
@@ -226,6 +244,8 @@ class Observations:
     loaded: tuple[str, ...] = ()
     """The absolute paths that the process has loaded."""
     load_error: LoadError | None = None
+    resume_defect: Finding | None = None
+    """Why a resume that the hook has injected may be inexact, although the checkpoint has no defect."""
     first_steps: dict[str, int] = field(default_factory=dict)
     """The step at which the framework began to train, by stage identity. The key is empty without a stage."""
     findings: tuple[Finding, ...] = ()

@@ -13,6 +13,7 @@ import pytest
 
 from ciuic.system import procfs
 from ciuic_api.names import SPARE
+from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import AgentState, ForkPoint, Report
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import has_exited, quiesce
@@ -239,6 +240,14 @@ async def test_spare_without_a_fork_point_runs_no_own_code_and_starts_cold(
     assert not (pod.agent.directory / "ran").exists()
     worker.write_text(WORKER)
     await pod.restart(may_be_warm=False)
+
+
+async def test_spare_with_the_hash_seed_of_another_run_starts_cold(new_pod: NewPod) -> None:
+    pod = new_pod(get_direct_command(per_node=False))
+    assert (await warm_up(pod)).fork_point == ForkPoint()
+    await quiesce(pod.server, pod.agent, pod.attempt, lineage=(Attempt(attempt=0, run_id="inherited"),))
+    await pod.wait_for(lambda report: report.fork_point and "PYTHONHASHSEED" in str(report.fork_point.obstacle))
+    await eventually("the command is killed", lambda: not pod.agent.children())
 
 
 async def test_spare_forks_before_a_package_reads_the_rank(new_pod: NewPod) -> None:

@@ -144,12 +144,15 @@ class ResumeObserver:
         )
 
     def _find_defect(self, observations: Sequence[Observations]) -> Finding | None:
-        """Return the defect of a checkpoint from which a stage has continued, whoever has asked for that."""
+        """Return the defect of a checkpoint from which a stage has continued, whoever has asked for that.
+
+        Without one, return the defect that the hook has found in a resume.
+        """
         for stage in self._plan.stages:
             has_resumed = any(record.first_steps.get(stage.identity) == stage.step for record in observations)
             if has_resumed and stage.defect is not None:
                 return stage.defect
-        return None
+        return next(filter(None, (record.resume_defect for record in observations)), None)
 
     def _read_first_steps(self, observations: Sequence[Observations]) -> dict[int, int]:
         """Return the step at which each rank's framework began to train. Of a rank's processes, the earliest counts."""

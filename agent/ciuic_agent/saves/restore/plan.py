@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from ciuic.ipc import processes
-from ciuic.ipc.checkpoint_directory import Digest, TrainingStage
+from ciuic.ipc.checkpoint_directory import Digest, Seed, TrainingStage
 from ciuic.protocol.records import CheckpointId, Finding
 from ciuic.protocol.units import format_bytes
 from ciuic_agent.saves.disk import copy_file
@@ -203,7 +203,8 @@ class RestorePlan:
         checkpoint."""
         known = {stage.identity: stage for stage in base.stages} if base else {}
         *earlier, current = (known.get(stage.identity, stage) for stage in self.stages)
-        current = replace(current, checkpoint=self.name, step=self.part.checkpoint.step, defect=None)
+        seeds = self.stages[-1].seeds
+        current = replace(current, checkpoint=self.name, step=self.part.checkpoint.step, defect=None, seeds=seeds)
         return replace(self, stages=(*earlier, current))
 
     def list_other_roots(self) -> list[str]:
@@ -290,6 +291,7 @@ def build_plan(
     name = first.name and str(Path(root, first.name))
     if first.is_automatic:  # The directories of its stages are those of the pod in the same slot.
         stages = (*own_part.stages[:-1], *(replace(stage, checkpoint=name) for stage in own_part.stages[-1:]))
+    stages = tuple(replace(stage, seeds=_collect_seeds(config, parts, slot, stage.identity)) for stage in stages)
     saves = {str(Path(root, path)): save for path, save in own_part.saves.items()}
     return RestorePlan(
         part=first,
@@ -356,6 +358,16 @@ def _relocate_stages(first: CheckpointPart, own: CheckpointPart, root: str) -> t
         checkpoint = relocate(stage.checkpoint)
         stages.append(replace(stage, identity=own_stage.identity, directory=directory, checkpoint=checkpoint))
     return tuple(stages)
+
+
+def _collect_seeds(
+    config: AgentConfig, parts: Mapping[int, CheckpointPart], slot: int, identity: str
+) -> tuple[Seed, ...]:
+    """Return a stage's seeds for the ranks of one pod. With another topology, those ranks were in other pods."""
+    stages = (stage for part in parts.values() for stage in part.stages if stage.identity == identity)
+    seeds = {seed.rank: seed for stage in stages for seed in stage.seeds}
+    # A single pod has as many ranks as it starts workers.
+    return tuple(seed for rank, seed in seeds.items() if config.nodes == 1 or rank // config.ranks_per_node == slot)
 
 
 def _can_fetch_later(config: AgentConfig, part: CheckpointPart, name: str) -> bool:

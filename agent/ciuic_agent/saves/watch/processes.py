@@ -22,6 +22,7 @@ from ciuic.ipc.checkpoint_directory import (
     Observations,
     Save,
     Scope,
+    Seed,
     TrainingStage,
     list_stage_directories,
 )
@@ -142,12 +143,16 @@ class ProcessObserver:
     # --- What the processes have reported ---
 
     def list_stages(self) -> list[TrainingStage]:
-        """Return the stages that have begun, the most recent one last."""
+        """Return the stages that have begun, the most recent one last. Each has the seeds of all local ranks."""
         stages = {}
+        seeds: dict[str, dict[int, Seed]] = {}
         latest = None
         for record in self.observations:
             for stage in record.stages:
-                stages[stage.identity] = latest = stage
+                by_rank = seeds.setdefault(stage.identity, {})
+                by_rank.update({seed.rank: seed for seed in stage.seeds})
+                in_order = tuple(by_rank[rank] for rank in sorted(by_rank))
+                stages[stage.identity] = latest = replace(stage, seeds=in_order)
         return sorted(stages.values(), key=lambda stage: (stage == latest, stage.offset))
 
     def list_directories(self) -> list[str]:

@@ -588,13 +588,14 @@ class Watcher:
         stages = dict(self.stages)
         for stage in begun:
             known = stages.get(stage.identity, dataclasses.replace(stage, checkpoint=None, step=stage.offset))
+            seeds = known.seeds if known.checkpoint else stage.seeds  # They belong to the data of that checkpoint.
             stages[stage.identity] = dataclasses.replace(
-                stage, checkpoint=known.checkpoint, step=known.step, defect=known.defect
+                stage, checkpoint=known.checkpoint, step=known.step, defect=known.defect, seeds=seeds
             )
         for identity, stage in stages.items():
             if proposal.save.name and begun and proposal.is_of_stage and identity == begun[-1].identity:
                 stages[identity] = dataclasses.replace(
-                    stage, checkpoint=name, step=proposal.checkpoint.step, defect=proposal.save.defect
+                    begun[-1], checkpoint=name, step=proposal.checkpoint.step, defect=proposal.save.defect
                 )
             elif stage.checkpoint == name:  # A checkpoint belongs to the stage that wrote it last.
                 stages[identity] = dataclasses.replace(stage, checkpoint=None)

@@ -40,6 +40,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir
@@ -47,6 +48,7 @@ from ciuic.ipc.checkpoint_directory import Scope, TrainingFacts
 
 from ..patching import after_fork, guarded
 from ..pending_files import pending_files
+from ..resume import seeds
 from ..training_stages import TRIAL_SUFFIX, CauseAndRemedy, NewStage, is_called_by_search
 from .findings import Findings
 from .loads import Loads
@@ -166,12 +168,16 @@ class CheckpointEvents:
         self.resume.check_other_training(new, requested)
         if checkpoint is not None and can_change_directory:
             new.return_to_directory()
+        if self.resume.obstacle is None:
+            new.stage = replace(new.stage, seeds=seeds.list_own_seeds())
 
         self.reports.begin_stage()
         self.stages.begin(new, reports_saves=reports_saves, is_resumable=reports_saves and self.resume.obstacle is None)
         self.verification.forget_state()
         self.findings.begin_stage()
         self.resume.begin_stage(framework, checkpoint, requested)
+        if self.resume.injected and new.previous and (defect := seeds.find_defect(new.previous, new.stage)):
+            self.record.update(resume_defect=defect)
         return checkpoint
 
     @property

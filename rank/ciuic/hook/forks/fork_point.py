@@ -52,6 +52,7 @@ from ciuic.system import procfs
 from .. import exits, registration, shell_scripts
 from ..launcher_support import hold_worker, is_warming_up
 from ..patching import after_import, before_call, log, run_fork_callbacks
+from ..resume import seeds
 from . import forking, imports, statements
 
 CO_OPTIMIZED = 1
@@ -441,7 +442,7 @@ class _ForkPoint:
         torch: Any = sys.modules.get("torch")
         if self._torch_seed is None or torch.default_generator.initial_seed() != self._torch_seed:
             self._seeded.add("torch")
-        forking.reseed_generators(self._seeded)
+        forking.reseed_generators(self._seeded.union(seeds.restart(self._attempt_dir, self._seeded) or ()))
 
 
 def _always(*_args: object, **_kwargs: object) -> bool:

@@ -15,8 +15,9 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.phases import Phase
 from ciuic.protocol.records import CheckpointId, Skip
 from ciuic.system.cgroup_cpu import count_usable_cpus
-from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.ranks.launch import AttachedLauncher, Launcher
 from ciuic_api.wire.agent_config import STORE_KEYS, STORE_KEYS_ENV, StoreConfig
+from ciuic_api.wire.lineage import Attempt, derive_run_id
 from ciuic_api.wire.messages import Directive
 from ciuic_store.snapshots.memory_tier import MemoryTier, MemoryTierFull
 from tests.support.builders import agent_config
@@ -292,3 +293,19 @@ def test_only_a_pod_keeps_the_margin_for_evictions(
     assert tier.is_on_disk() is fits
     starts = launcher.prepare_ranks(Directive(attempt=1, run=True, slot=1, nodes=2, rendezvous="127.0.0.1:1"))
     assert RankEnv.from_environ(starts[0].environ).disk_margin_fraction == {"Pod": 0.2, "Machine": 0.1}[host]
+
+
+@pytest.mark.parametrize("kind", [Launcher, AttachedLauncher])
+def test_run_has_one_hash_seed_unless_the_user_sets_it(tmp_path: Path, kind: type[Launcher]) -> None:
+    def read(job_uid: str, attempt: int, run_id: str | None, slot: int = 0, **environ: str) -> str:
+        config = agent_config(job_uid=job_uid, nodes=2, training=None, command=("train",))
+        launcher = kind(config, {"CIUIC_SCRATCH_PATH": "/scratch", **environ}, tmp_path, tmp_path / "scratch")
+        lineage = (Attempt(attempt=attempt, run_id=run_id),)
+        directive = Directive(attempt=attempt, run=True, slot=slot, rendezvous="host:1", lineage=lineage)
+        specs = launcher.build_node_spec(launcher.prepare_ranks(directive)[0]), *launcher.prepare_warm_up(directive)
+        (seed,) = {spec.environ["PYTHONHASHSEED"] for spec in specs}
+        return seed
+
+    first = read("job", 1, None)
+    assert first == read("job", 2, None, slot=1) == read("fork", 3, derive_run_id("job")) != read("other", 1, None)
+    assert read("job", 1, None, PYTHONHASHSEED="random") == "random"

@@ -13,8 +13,9 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
-from ciuic.ipc.checkpoint_directory import BatchDigest, Save, Scope, TrainingStage
+from ciuic.ipc.checkpoint_directory import BatchDigest, Save, Scope, Seed, TrainingStage
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.peers import transfer
@@ -1288,3 +1289,24 @@ def test_abandoned_upload_is_reported_only_for_the_last_save(tmp_path: Path, has
     assert saves.attempt is not None
     saves.attempt.is_final = True
     assert any("is not in the store" in cause for cause in list_findings(job)) != has_newer_save
+
+
+def test_pod_gets_the_seeds_of_its_ranks_in_any_topology(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2, ranks_per_node=2, is_shared=True)
+    for slot, pod in enumerate(job.pods):
+        seeds = tuple(Seed(rank, "train.py", 0, 0, True, 100 + rank) for rank in (2 * slot, 2 * slot + 1))
+        stage = TrainingStage("1", "Test", str(pod.root), seeds=seeds)
+        pod.script.report(steps=(10,), reports_saves=True, is_stage_running=True, stages=(stage,))
+        with pod.script.saving("checkpoint-10", Scope.RANK):
+            pod.script.write(f"checkpoint-10/state-{slot}")
+    job.wait()
+    (checkpoint,) = job.run.catalog.list_checkpoints()
+    fetcher = Fetcher(*open_stored(job.run, checkpoint, lambda: True))
+
+    def list_numbers(slot: int, **size: int) -> list[int]:
+        (stage,) = build_plan(replace(job.pods[0].config, **size), fetcher, fetcher.read_parts(), slot).stages
+        return [seed.number for seed in stage.seeds]
+
+    assert list_numbers(1) == [102, 103]
+    assert list_numbers(3, nodes=4, ranks_per_node=1) == [103]
+    assert list_numbers(0, nodes=1) == [100, 101, 102, 103]

@@ -156,3 +156,14 @@ def test_large_data_is_unknown_without_being_read(monkeypatch):
     assert compute_data_digest(data.Subset(huge, [1])) not in ("", compute_data_digest(data.Subset(huge, [2])))
     monkeypatch.setattr(data_digest, "MAX_BYTES", 2000)
     assert compute_data_digest(TABLE) == compute_data_digest(ROWS) == ""
+
+
+def test_small_selection_of_a_large_table_is_read(monkeypatch):
+    table = datasets.concatenate_datasets([TABLE] * 100)
+    selections = [table.select(rows) for rows in ([3, 3999, 7], [7, 3, 39], [3, 3999, 8])]
+    expected = list(map(compute_data_digest, selections))
+    monkeypatch.setattr(data_digest, "MAX_BYTES", 20 * data_digest.SLICE_BYTES)
+    assert list(map(compute_data_digest, selections)) == expected
+    assert expected[0] == expected[1] != expected[2]
+    assert compute_data_digest(table) == compute_data_digest(table.shuffle(seed=0)) == ""
+    assert compute_data_digest(data.Subset(selections[0], [1])) == compute_data_digest(data.Subset(table, [1]))

@@ -1,0 +1,144 @@
+"""Seeds the global random generators of a script, so that a resumed script draws the same data and splits again.
+
+Each new interpreter gets a fresh number, which its stages record as their `Seed`. If the job is going to resume such a
+stage for the script, the process that takes the place of the recorded one gets its number instead.
+
+Invariants
+----------
+- A generator is seeded when its module is imported, so the script's own seed comes later and wins.
+- A number serves once in an attempt. Otherwise the runs of a shell loop, or the trials of a search, would be equal.
+- Forked children, and the generators of GPUs, are left alone.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import sys
+import zlib
+from collections.abc import Collection, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from ciuic.ipc.attempt_directory import read_instruction
+from ciuic.ipc.checkpoint_directory import Briefing, Seed, TrainingStage
+from ciuic.protocol.records import AutomaticResume, Finding
+
+from ..launcher_support import read_topology
+from ..patching import after_import, guarded
+
+GENERATORS = ("random", "numpy.random", "torch")
+CODE = "-c"
+"""Stands for the program of an interpreter that gets its code as an argument or from its input."""
+NOT_REPEATED = Finding(
+    "The script could not be given the random seed of its earlier start, and its data cannot be compared. If it draws"
+    " its data or its split at random, it now trains on other rows.",
+    "Start the script with the same arguments each time, or set a seed before it loads its data.",
+)
+
+_seed: Seed | None = None
+_generators: set[str] = set()
+"""The modules whose generators the hook seeds in this process."""
+
+
+@guarded
+def install(directory: Path, program: str | None, arguments: Sequence[str]) -> None:
+    """Choose the number of a new interpreter, and seed each generator when the script imports it."""
+    global _seed
+    # The interpreter's options, and the directory of a project that has moved, make no other program.
+    position = next((index + 1 for index, word in enumerate(arguments) if program and word.endswith(program)), 0)
+    _seed = _take_seed(directory, program or CODE, zlib.crc32(os.fsencode("\0".join(arguments[position:]))))
+    # The user's own `sitecustomize` has run already, and may have seeded what it has imported.
+    _generators.update(name for name in GENERATORS if not {name, "sitecustomize"} <= sys.modules.keys())
+    os.register_at_fork(after_in_child=_generators.clear)
+    for name in GENERATORS:
+        after_import(name, partial(_seed_generator, name))
+
+
+@guarded
+def restart(directory: Path, seeded: Collection[str]) -> set[str]:
+    """Seed the worker of a warm restart like a new interpreter, and return the modules that need no other seed.
+
+    `seeded` are the modules that an installed package has seeded before the fork point.
+    """
+    global _seed
+    inherited = _seed
+    _seed = None  # After an error, no stage may record the parent's number.
+    if inherited is None:
+        return set()
+    _seed = _take_seed(directory, inherited.program, inherited.arguments)
+    if _seed.number != inherited.number:  # Otherwise the state is right, even if an import has drawn from it.
+        for name in _generators.difference(seeded):
+            _seed_generator(name, sys.modules.get(name))
+    return _generators
+
+
+def list_own_seeds() -> tuple[Seed, ...]:
+    """Return the `TrainingStage.seeds` of this process. A forked child has those of its parent."""
+    return () if _seed is None else (_seed,)
+
+
+def find_defect(saved: TrainingStage, stage: TrainingStage) -> Finding | None:
+    """Return a finding if a stage continues another with a new number, and no digest shows that their data is equal."""
+    if _seed is None or all(each.facts and each.facts.data_digest for each in (saved, stage)):
+        return None
+    numbers = [seed.number for seed in saved.seeds if seed.rank == _seed.rank]
+    return NOT_REPEATED if numbers and _seed.number not in numbers else None
+
+
+def _seed_generator(name: str, module: Any) -> None:
+    if _seed is None or name not in _generators:
+        return
+    number = _seed.number
+    # `torch.manual_seed` would also give all GPUs one seed. The script may have its own module of any of these names.
+    if name == "torch" and hasattr(module, "default_generator"):
+        module.default_generator.manual_seed(number)
+    elif name == "numpy.random" and hasattr(module, "seed"):
+        module.seed(divmod(number, 2**32))  # `random` takes the halves in the other order, so the two streams differ.
+    elif name == "random" and hasattr(module, "Random"):
+        module.seed(number)
+
+
+def _take_seed(directory: Path, program: str, arguments: int) -> Seed:
+    """Return a recorded or a fresh seed, and add this start to the attempt's list for its rank and program."""
+    rank = _read_rank()
+    recorded = [seed for seed in _list_recorded(directory) if (seed.rank, seed.program) == (rank, program)]
+    with (directory / f"seeds-{rank}-{zlib.crc32(os.fsencode(program))}").open("a+") as file:
+        fcntl.lockf(file, fcntl.LOCK_EX)
+        file.seek(0)
+        earlier = [tuple(map(int, line.split())) for line in file]
+        repetition = sum(start[0] == arguments for start in earlier)
+        matches = [seed for seed in recorded if (seed.arguments, seed.repetition) == (arguments, repetition)]
+        if not matches and not earlier and program != CODE and len({seed.number for seed in recorded}) == 1:
+            # If the program had run before its training, as with `--prepare`, this start may be that other one.
+            matches = [seed for seed in recorded if seed.is_first]
+        if matches and all(start[1] != matches[-1].number for start in earlier):
+            number, is_first = matches[-1].number, matches[-1].is_first and not earlier
+        else:
+            number, is_first = int.from_bytes(os.urandom(7), "big"), not earlier
+        file.write(f"{arguments} {number}\n")
+    return Seed(rank, program, arguments, repetition, is_first, number)
+
+
+def _list_recorded(directory: Path) -> list[Seed]:
+    """Return the seeds of the restored stages whose checkpoints the job would load for the script, oldest first."""
+    briefing = read_instruction(directory, Briefing)
+    if briefing is None or briefing.automatic_resume is AutomaticResume.DISABLED:
+        return []
+    identities = {stage.identity for stage in briefing.stages}
+    seeds: list[Seed] = []
+    for stage in briefing.stages:
+        has_twin = f"repeated/{stage.identity}" in briefing.marks or f"{stage.checksum}-1" in identities
+        is_refused = stage.defect is not None and briefing.automatic_resume is AutomaticResume.EXACT_ONLY
+        if stage.checkpoint and not (has_twin or is_refused or f"abandoned/{stage.identity}" in briefing.marks):
+            seeds += stage.seeds
+    return seeds
+
+
+def _read_rank() -> int:
+    """Return the rank that this process has or would have. RANK may count pods, and some launchers do not set it."""
+    topology = read_topology()
+    local_rank = os.environ.get("LOCAL_RANK", "")
+    first_rank = topology.node_rank * topology.ranks_per_node if topology else 0
+    return first_rank + (int(local_rank) if local_rank.isdecimal() else 0)
