@@ -53,10 +53,6 @@ JUSTIFIED = (
     Justified("smoke_test_first", Reason.RESUME_UNVERIFIED, "without being seen to read", When.UNTIL_RECOVERY),
     # The saves of these programs lack a part of the training state.
     *_justify_defect("trainer_only_model*", "save_only_model", Reason.RESUME_UNVERIFIED),
-    *_justify_defect("trainer_average*", "second model", Reason.RESUME_UNVERIFIED),
-    *_justify_defect("lightning_average*", "a copy of the weights", Reason.RESUME_UNVERIFIED),
-    *_justify_defect("trainer_reference*", "second model", Reason.RESUME_UNVERIFIED),
-    Justified("lightning_frozen*", Reason.RESUME_UNVERIFIED, "does not store requires_grad", When.AFTER_FAULT),
     Justified("trainer_encoder*", Reason.RESUME_ABANDONED, "", When.AFTER_FAULT),
     # These save at a position in the data to which their framework cannot return.
     *_justify_defect("lightning_within_epoch*", "Lightning cannot restore the position"),

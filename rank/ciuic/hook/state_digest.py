@@ -108,7 +108,9 @@ def find_wrong_tensors(saved: OptimizerDigest, current: OptimizerDigest) -> tupl
     known = set(saved.tensors.values())  # A script that collects its parameters in a set changes their order.
     for index, now in current.tensors.items():
         then = saved.tensors[index]
-        initial = saved.initial_tensors[index]
+        initial = saved.initial_tensors.get(index)
+        if initial is None:  # The optimizer has gained it. DDP does not average its gradients, so the ranks may differ.
+            continue
         if "n" in now.signs and "n" not in initial.signs:
             diverged.append(index)
         if now.weight == then.weight or now in known:
@@ -198,7 +200,7 @@ def has_reset_schedule(saved: OptimizerDigest, rates: list[list[float]], positio
 # --- Reading tensors ---
 
 
-def _get_local_part(tensor: Any) -> Any:
+def get_local_part(tensor: Any) -> Any:
     """Return this rank's elements of a tensor, or None if they are offloaded or have a format of their own."""
     torch: Any = sys.modules["torch"]
     shard = getattr(tensor, "ds_tensor", None)  # ZeRO-3 keeps its partition there.
@@ -229,7 +231,7 @@ def _read_digest(value: object, name: str = "") -> int:
     if isinstance(value, Mapping):
         return sum(_read_digest(item, f"{name}.{key}") for key, item in value.items() if key != "step")
     total = 0
-    for index, local in enumerate(map(_get_local_part, _list_tensors(value))):
+    for index, local in enumerate(map(get_local_part, _list_tensors(value))):
         if local is not None:
             total += compute_digest(local.reshape(-1), [Segment(f"{name}.{index}", 0, 0, local.numel())])
     return total
@@ -352,11 +354,11 @@ class StateTracker:
     def _read(self, optimizer: Any) -> OptimizerDigest | None:
         """Return the digest of an optimizer's current state, or None if this rank cannot read its weights."""
         weights = self._list_weights(optimizer)
-        parts = list(map(_get_local_part, weights))
+        parts = list(map(get_local_part, weights))
         if any(local is None for local in parts) or not any(local.numel() for local in parts):
             return None
         states = {id(key): _read_digest(state) for key, state in optimizer.state.items()}
-        state_parts = [_get_local_part(tensor) for tensor in _list_tensors(optimizer.state) if tensor.dim()]
+        state_parts = [get_local_part(tensor) for tensor in _list_tensors(optimizer.state) if tensor.dim()]
         is_readable = all(local is not None for local in state_parts)
         pairs = [(_read_digest(weight), states.pop(id(weight), 0)) for weight in weights]
         flat_states = sorted(filter(None, states.values()))  # These belong to an engine's flat copies of the weights.
@@ -496,7 +498,7 @@ class StateTracker:
         taken = []
         for optimizer, run in self._runs.items():
             digest = self._read(optimizer)
-            if run is None or digest is None or digest.tensors.keys() != run.first.tensors.keys():
+            if run is None or digest is None:
                 return
             first = run.first
             frozen = set(digest.frozen)

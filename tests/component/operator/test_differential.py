@@ -74,7 +74,15 @@ def test_program_ends_as_well_as_in_a_plain_job(get_comparison: Compare, program
     get_comparison(program).check()
 
 
-@for_programs("torn_declared_save", "timestamped_run", "trainer_nightly", "trainer_reference")
+@for_programs(
+    "torn_declared_save",
+    "timestamped_run",
+    "trainer_nightly",
+    "trainer_reference",
+    "trainer_average",
+    "trainer_average_tensors",
+    "lightning_average",
+)
 def test_protection_is_active(get_comparison: Compare, program: Program) -> None:
     """An agent that does nothing would pass every comparison."""
     plain, ours = get_comparison(program).killed

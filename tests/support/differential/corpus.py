@@ -273,7 +273,7 @@ CURRENT_PROGRAMS = (
         checkpoint={"automaticResume": "ExactOnly"},
         varying=("out/*step=11.ckpt",),  # The save that is passed over stays, as in the plain Job.
     ),
-    describe_ranking_program("lightning_frozen", "20", "--unfreeze", warning="body.weight"),
+    describe_ranking_program("lightning_frozen", "20", "--unfreeze"),
     describe_ranking_program(
         "lightning_last_batch",
         "20",
@@ -311,7 +311,7 @@ CURRENT_PROGRAMS = (
     describe_framework_program("trainer_only_model", "35", script="trainer_stock.py out --save-only-model"),
     describe_framework_program("trainer_average", "step 25"),
     describe_framework_program("trainer_average_tensors", "step 25", script="trainer_average.py --tensors"),
-    describe_framework_program("trainer_reference", "15", warning="SyncRefModelCallback uses a second model"),
+    describe_framework_program("trainer_reference", "15"),
     describe_framework_program("trainer_remaining_folds", "fold 1 step 5"),
     describe_framework_program("trainer_between_folds", "before fold 1", script="trainer_remaining_folds.py"),
     describe_framework_program("trainer_search", "trial 2 step 15", packages="optuna"),

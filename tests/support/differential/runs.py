@@ -223,6 +223,8 @@ def describe_results(run: Run, colleague: Colleague) -> dict[str, str]:
         name = str(path.relative_to(run.volume))
         if name in colleague.files or f"/{STATE_PREFIX}" in f"/{name}" or name.startswith(UPLOADS_DIRECTORY):
             continue
+        if fnmatch(name, "*/checkpoint-*/deepseekjob_state_*.pt"):  # The hook adds the state of the callbacks.
+            continue
         pattern = next((pattern for pattern in run.program.varying if fnmatch(name, pattern)), None)
         if pattern and path.is_symlink() and path.exists():
             continue  # Its name may vary, and its target is counted.

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import inspect
 import math
 import os
 import re
@@ -36,17 +35,18 @@ from ..pending_files import pending_files
 from ..requested_saves.save_hooks import find_user_code, list_methods, list_state_hooks
 from ..requested_saves.save_requests import Saver, save_requests
 from ..training_facts import agree_on_training
-from ..training_stages import CauseAndRemedy
+from ..training_stages import LACKS_STATE, CauseAndRemedy
 from . import deepspeed, remote_files, saving
 from .adapter import BuiltInAdapter
+from .script_state import Conventions, ScriptState
 from .trainer_loss import TrainerLoss
-from .weight_copies import holds_copy, holds_module, remember_holder
 
 NAME = "Hugging Face Trainer"
 STATE_FILE = "trainer_state.json"
 FSDP_OPTIMIZER_FILE = "optimizer.bin"
 """The full state of an FSDP optimizer, which usually only rank 0 reads."""
 TOKENIZER_BYTES = 32 * 2**20
+_CONVENTIONS = Conventions(("on_step_end", "on_optimizer_step"), "state", "on_save")
 _LOADERS = (
     "_load_from_checkpoint",
     "deepspeed_load_checkpoint",
@@ -109,12 +109,13 @@ class _Session:
         After a restart, the restored checkpoint becomes `resume_from_checkpoint`.
         """
         trial = get_argument(args, kwargs, 1, "trial")
-        checkpoint = self._begin_stage(trainer, get_argument(args, kwargs, 0, "resume_from_checkpoint"), trial)
+        loop = _Loop(trainer, trial, self)
+        checkpoint = self._begin_stage(loop, get_argument(args, kwargs, 0, "resume_from_checkpoint"), trial)
         self.is_resumed = checkpoint is not None
         if checkpoint is not None:
             args, kwargs = replace_argument(args, kwargs, 0, "resume_from_checkpoint", checkpoint)
         outer_loop = self._loop
-        self._loop = _Loop(trainer, trial, self)
+        self._loop = loop
         try:
             with checkpoints.loading(*_LOADERS):
                 result = original(trainer, *args, **kwargs)
@@ -125,17 +126,18 @@ class _Session:
         return result
 
     @guarded
-    def _begin_stage(self, trainer: Any, requested: object, trial: object) -> str | None:
+    def _begin_stage(self, loop: _Loop, requested: object, trial: object) -> str | None:
+        trainer = loop.trainer
         if self.reports_saves:
             self.watch_saves(type(trainer))
         arguments = trainer.args
+        lost_weights = loop.script_state.find_obstacle(trainer.callback_handler.callbacks)
         facts, lacks_state = agree_on_training(
-            trainer.model,
-            lambda: _read_data_digest(trainer),
-            arguments.world_size,
-            lacks_state=_find_callback_with_model(trainer, with_libraries=False) is not None,
+            trainer.model, lambda: _read_data_digest(trainer), arguments.world_size, lacks_state=bool(lost_weights)
         )
         obstacle = _find_load_obstacle()
+        # DeepSpeed reads most files of its checkpoint itself, so the Trainer's refusal does not stop a resume.
+        load_obstacle = None if getattr(trainer, "is_deepspeed_enabled", False) else obstacle
         checkpoint = checkpoints.begin_stage(
             NAME,
             arguments.output_dir,
@@ -144,14 +146,14 @@ class _Session:
             requested=requested,
             reports_saves=self.reports_saves and arguments.save_strategy != "no",
             is_trial=trial is not None,
-            has_whole_state=lambda path: _has_whole_state(path) and not lacks_state,
-            # DeepSpeed reads most files of its checkpoint itself, so the Trainer's refusal does not stop a resume.
-            obstacle=None if getattr(trainer, "is_deepspeed_enabled", False) else obstacle,
+            has_whole_state=_has_whole_state,
+            obstacle=(lost_weights or LACKS_STATE) if lacks_state else load_obstacle,
         )
         if obstacle is not None:
             checkpoints.warn(*obstacle)
-        _warn_about_second_model(trainer)
         _warn_about_settings(arguments)
+        if checkpoint is not None:
+            loop.script_state.read(Path(checkpoint))
         return checkpoint
 
     def get_batch_samples(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -217,7 +219,6 @@ class _Session:
 
     def _save_checkpoint(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Wrap the Trainer's own save, and report its beginning. `call_event` reports its end after `on_save`."""
-        _warn_about_second_model(trainer)  # A callback may create its copy of the weights at any step.
         if self._is_saving:  # An override calls its base class, or this is an automatic save.
             return original(trainer, *args, **kwargs)
         path = _find_save_path(trainer, get_argument(args, kwargs, 1, "trial"))
@@ -244,6 +245,8 @@ class _Session:
             return
         (path, trainer) = self._written
         self._written = None
+        if self._loop is not None and self._loop.trainer is trainer:
+            self._loop.add_script_state(path)
         best = getattr(trainer.state, "best_model_checkpoint", None)
         step = int(path.name.rpartition("-")[2])
         kept = [best] if best and Path(best) != path else []
@@ -267,9 +270,13 @@ class _Session:
         event = get_argument(args, kwargs, 0, "event")
         if event != "on_save":
             self._on_event(handler, event, get_argument(args, kwargs, 2, "state"), kwargs.get("logs"))
-            if self._loop is not None and getattr(self._loop.trainer, "callback_handler", None) is handler:
-                self._loop.observe(event)
-            return original(handler, *args, **kwargs)
+            loop = self._loop
+            if loop is None or getattr(loop.trainer, "callback_handler", None) is not handler:
+                return original(handler, *args, **kwargs)
+            loop.observe(event)
+            result = original(handler, *args, **kwargs)
+            loop.conclude_event(event)
+            return result
         written = self._written
         self._written = None  # If a callback fails, the save never finishes.
         with checkpoints.nesting.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
@@ -302,6 +309,7 @@ class _Loop:
     def __init__(self, trainer: Any, trial: object, session: _Session) -> None:
         self.trainer = trainer
         self.loss = TrainerLoss(trainer)
+        self.script_state = ScriptState(_CONVENTIONS, getattr(trainer.args, "world_size", 1))
         self._trial = trial
         self._session = session
         self._is_offered = False
@@ -325,8 +333,6 @@ class _Loop:
             self.loss.begin(checkpoints.resume.injected)
             self._offer()
             checkpoints.verification.state.check_load(self.trainer.optimizer)
-        elif event == "on_epoch_begin":  # A callback may have created its model in `on_train_begin`.
-            _warn_about_second_model(self.trainer)
         elif event == "on_step_end":
             self._has_new_step = True
             self._has_epoch_ended = False
@@ -339,6 +345,28 @@ class _Loop:
         elif event == "on_train_end":
             self._is_offered = False
             save_requests.withdraw()
+            self.script_state.put_back()  # A finished training may begin no epoch.
+
+    @guarded
+    def conclude_event(self, event: str) -> None:
+        """Follow an event of this loop's Trainer, after its callbacks have handled it."""
+        trainer = self.trainer
+        if event == "on_train_begin":
+            foreign = (trainer, trainer.model_wrapped, trainer.optimizer, trainer.lr_scheduler, trainer.args)
+            self.script_state.begin(trainer.model, trainer.callback_handler.callbacks, foreign)
+            if self._is_last_step_of_epoch:
+                self.script_state.put_back()
+            elif getattr(trainer.args, "eval_on_start", False):  # It comes before the repeated `on_epoch_begin`.
+                self.script_state.put_back(is_final=False)
+        elif event == "on_epoch_begin":
+            self.script_state.put_back()
+        elif event == "on_step_end":
+            self.script_state.end_step()
+
+    def add_script_state(self, checkpoint: Path) -> None:
+        if not getattr(self.trainer.args, "save_only_model", False):
+            with checkpoints.nesting.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
+                self.script_state.try_write(checkpoint, self.trainer.state.global_step)
 
     @guarded
     def _restore_callbacks(self) -> None:
@@ -399,13 +427,13 @@ class _Loop:
         if _has_callback_with_files(self.trainer):
             automatic_obstacle = (
                 "A callback has both on_save and on_train_begin, so a resume may need files that it writes.",
-                "Keep its state with ExportableState instead of on_save, or lower save_steps.",
+                "Keep its state in its attributes instead of files, or lower save_steps.",
             )
         saver = Saver(
             NAME,
             self._save,
             self._save_automatically,
-            lambda: _estimate_bytes(self.trainer),
+            lambda: _estimate_bytes(self.trainer) + self.script_state.estimate_bytes(),
             list_hooks=lambda: _list_hooks(self.trainer),
             allows_rank_local=True,
         )
@@ -504,6 +532,7 @@ class _Loop:
         if state.best_model_checkpoint != trainer.state.best_model_checkpoint and arguments.should_save:
             state.best_model_checkpoint = trainer.state.best_model_checkpoint  # An automatic save does not last.
             state.save_to_json(str(path / STATE_FILE))
+        self.script_state.write(path, state.global_step)
         return path
 
 
@@ -612,33 +641,6 @@ def _has_whole_state(checkpoint: Path) -> bool:
     has_optimizer = any(checkpoint.glob("*optimizer*")) or any(checkpoint.glob("global_step*"))
     is_remote = str(checkpoint.resolve() / FSDP_OPTIMIZER_FILE) in checkpoints.restored.remote_files
     return (has_optimizer or is_remote) and (checkpoint / STATE_FILE).is_file()
-
-
-def _warn_about_second_model(trainer: Any) -> None:
-    if holder := _find_callback_with_model(trainer, with_libraries=True):
-        remember_holder(holder)
-        checkpoints.warn(
-            f"The callback {holder} uses a second model in each step, which the Trainer's checkpoints do not contain.",
-            "If it changes that model, as with an average of the weights or sync_ref_model, a resume loses the changes."
-            " Save the model in the callback's `on_save`, and load it in the script.",
-            affects_resume=True,
-        )
-
-
-@guarded
-def _find_callback_with_model(trainer: Any, *, with_libraries: bool) -> str | None:
-    """Return the name of a callback that works with another model in each step, and saves nothing."""
-    for callback in trainer.callback_handler.callbacks:
-        if find_user_code(list_methods([callback], "on_save", "state")):
-            continue
-        for method in list_methods([callback], "on_step_end", "on_optimizer_step"):
-            if not inspect.isfunction(method) or method.__module__ == "transformers.trainer_callback":
-                continue  # Every callback inherits these methods.
-            if not with_libraries and not find_user_code([method]):
-                continue
-            if holds_module(callback, method, trainer.model) or holds_copy(callback, method, trainer.model):
-                return type(callback).__name__
-    return None
 
 
 def _read_data_digest(trainer: Any) -> str:
@@ -800,7 +802,7 @@ ADAPTER = BuiltInAdapter(
     },
     {"transformers": "4.37"},
     framework=NAME,
-    private_files=r"(^|/)checkpoint-\d+/rng_state_\d+\.pth$",
+    private_files=r"(^|/)checkpoint-\d+/(rng_state_\d+\.pth|deepseekjob_state_[1-9]\d*\.pt)$",
     on_demand_files=rf"(^|/)checkpoint-\d+/{re.escape(FSDP_OPTIMIZER_FILE)}$",
     group_timeouts={"transformers": timedelta(minutes=30)},
     trusted_packages=("transformers", "datasets", "peft", "trl", "sentence_transformers", "swift", "llamafactory"),

@@ -8,7 +8,8 @@ written the files.
 Lightning saves no random state and only the data position of rank 0, and it resumes a loader before it sets the
 sampler's epoch. A requested or automatic save therefore has one more entry, from which `_Loop` puts each rank back
 where it was. Such a save is made between two iterations of a loop, so Lightning's handling of an interrupted iteration
-is turned off for it. The script's own checkpoints are written and loaded unchanged.
+is turned off for it. Every checkpoint with an optimizer also gets an entry with each rank's `ScriptState` and random
+state, which only a resume that the job injects applies.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -33,10 +34,10 @@ from ..patching import before_call, get_argument, guarded, log, passing_errors, 
 from ..requested_saves.save_hooks import find_user_code, list_methods, list_state_hooks
 from ..requested_saves.save_requests import Saver, save_requests
 from ..training_facts import agree_on_training
-from ..training_stages import CauseAndRemedy
+from ..training_stages import LACKS_STATE, CauseAndRemedy
 from . import deepspeed, pytorch, saving
 from .adapter import BuiltInAdapter
-from .weight_copies import holds_copy, remember_holder
+from .lightning_state import LightningState
 
 NAME = "Lightning"
 POSITION_KEY = "deepseekjob_position"
@@ -46,6 +47,7 @@ _RESTORED_SHUFFLE = "_deepseekjob_restored_shuffle"
 """The attributes of a wrapped sampler with the random state from which this epoch's order was drawn, or must be
 drawn."""
 _NO_CALLBACK = "Lightning has no ModelCheckpoint callback that saves the full training state to a local directory."
+_ENDED_BY_MODULE = ("on_train_batch_end", "on_validation_end")
 _LOADERS = ("_restore_modules_and_callbacks", "restore_training_state", "_load_combined_loader_states")
 
 
@@ -99,7 +101,9 @@ class _Session:
                 args, kwargs = replace_argument(args, kwargs, 1, "weights_only", False)
         result = original(connector, *args, **kwargs)
         if checkpoint is not None and self._loop is not None:
-            self._loop.take_position(getattr(connector, "_loaded_checkpoint", {}))
+            loaded = getattr(connector, "_loaded_checkpoint", {})
+            self._loop.state.load(loaded, has_position=POSITION_KEY in loaded)
+            self._loop.take_position(loaded)
         if checkpoint or requested:
             checkpoints.report_load(checkpoint or requested)
         return result
@@ -132,22 +136,20 @@ class _Session:
 
     @guarded
     def _begin_stage(self, trainer: Any, requested: object) -> str | None:
+        if any(kind.__name__ == "LearningRateFinder" for item in trainer.callbacks for kind in type(item).__mro__):
+            checkpoints.resume.note_tuned_rate()
         if trainer.state.fn != "fit" or self._has_stage or _is_tuning(trainer):
             return None
         callback = _choose_callback(trainer)
         model = trainer.lightning_module
         self._has_stage = True
         self._loop = _Loop(trainer, callback, self.reports_saves)
+        lost_weights = self._loop.state.script.find_obstacle(trainer.callbacks)
         facts, lacks_state = agree_on_training(
-            model,
-            lambda: _read_data_digest(trainer),
-            trainer.world_size,
-            lacks_state=_find_callback_with_copy(trainer) is not None,
+            model, lambda: _read_data_digest(trainer), trainer.world_size, lacks_state=bool(lost_weights)
         )
 
         def has_whole_state(checkpoint: Path) -> bool:
-            if lacks_state:
-                return False
             if callback is not None:
                 return self.reports_saves or checkpoint.suffix == ".ckpt"
             # Any other file is one that the script has saved by other means, and it must load it by them too.
@@ -164,8 +166,8 @@ class _Session:
             has_generated_directory=id(callback) in self._with_generated_directory,
             can_change_directory=True,
             has_whole_state=has_whole_state,
+            obstacle=(lost_weights or LACKS_STATE) if lacks_state else None,
         )
-        _warn_about_copy(trainer)
         if callback is None:
             checkpoints.warn(
                 _NO_CALLBACK, "Add one without save_weights_only, unless the script saves and loads checkpoints itself."
@@ -204,19 +206,20 @@ class _Session:
         path = str(get_argument(args, kwargs, 0, "filepath"))
         if not _is_local(path) or not self._has_stage:
             return original(trainer, *args, **kwargs)
-        _warn_about_copy(trainer)  # A callback may create its copy at any step.
+        is_resumable = not get_argument(args, kwargs, 1, "weights_only")
+        loop = self._loop if is_resumable and self._loop is not None and self._loop.trainer is trainer else None
         checkpoints.begin_save(path)
-        with checkpoints.nesting.hiding_saves():
+        with checkpoints.nesting.hiding_saves(), loop.state.adding(path) if loop else nullcontext():
             result = original(trainer, *args, **kwargs)
-        self._written.append(_File(path, not get_argument(args, kwargs, 1, "weights_only")))
-        if self._loop is not None and self._written[-1].is_resumable:
-            self._loop.saved_step = trainer.global_step
+        self._written.append(_File(path, is_resumable))
+        if loop is not None:
+            loop.saved_step = trainer.global_step
         if not self._event_depth:
-            self._finish_save(trainer)
+            self._finish_save(trainer, follows_hooks=False)
         return result
 
     @guarded
-    def _finish_save(self, trainer: Any) -> None:
+    def _finish_save(self, trainer: Any, *, follows_hooks: bool = True) -> None:
         """Report the files that one event has written. One of them is the checkpoint, and the others accompany it."""
         files = self._written
         self._written = []
@@ -228,10 +231,15 @@ class _Session:
         checkpoints.report_written(*filter(None, last_paths))  # With save_last="link", nothing saves to this path.
         plugin = trainer.strategy.checkpoint_io
         defect = _find_defect(trainer)
+        update_state = None
+        if follows_hooks and resumable and self._loop is not None:
+            update_state = self._loop.state.plan_update(resumable[0].path)
 
         def report() -> None:
             if getattr(plugin, "_error", None) is not None:
                 return
+            if update_state is not None:
+                update_state()
             for file in files:
                 if not any(file is chosen for chosen in resumable):
                     checkpoints.finish_save(file.path, Scope.FILES)
@@ -259,9 +267,20 @@ class _Session:
             raise
         finally:
             self._event_depth -= 1
-        if self._written and not self._event_depth:
+        if self._written and not self._event_depth and event not in _ENDED_BY_MODULE:
             self._finish_save(trainer)
         return result
+
+    def call_module_hook(
+        self, original: Callable[..., Any], trainer: Any, event: str, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Finish the save of an event that the module handles after the callbacks."""
+        if not self._written or self._event_depth or event not in _ENDED_BY_MODULE:
+            return original(trainer, event, *args, **kwargs)
+        try:
+            return original(trainer, event, *args, **kwargs)
+        finally:
+            self._finish_save(trainer, follows_hooks=sys.exc_info()[1] is None)
 
     @guarded
     def _on_event(self, trainer: Any, event: str, args: tuple[Any, ...]) -> None:
@@ -308,6 +327,7 @@ class _Loop:
         self.trainer = trainer
         self.saved_step: int | None = None
         """The step of the last save in the script's directory."""
+        self.state = LightningState(trainer)
         self._callback = callback
         self._reports_saves = reports_saves
         self._is_offered = False
@@ -342,7 +362,7 @@ class _Loop:
             NAME,
             self._save,
             self._save_automatically,
-            lambda: _estimate_bytes(trainer),
+            lambda: _estimate_bytes(trainer) + self.state.script.estimate_bytes(),
             self._wait_for_saves,
             lambda: _list_hooks(trainer),
             allows_rank_local=True,
@@ -351,6 +371,7 @@ class _Loop:
         self._is_offered = True
 
     def end_batch(self, original: Callable[[], Any]) -> Any:
+        self.state.script.end_step()
         result = original()
         loop = self.trainer.fit_loop.epoch_loop
         if self._is_offered and not loop._num_ready_batches_reached():
@@ -424,12 +445,12 @@ class _Loop:
         trainer = self.trainer
         strategy = self.trainer.strategy
         path = directory / f"step={trainer.global_step}.ckpt"
-        _warn_about_copy(trainer)
         plugin = _get_synchronous_plugin(trainer)
         is_asynchronous = plugin is not strategy.checkpoint_io
         with ExitStack() as stack:
             stack.enter_context(saving.preserving_random_state())
             stack.enter_context(self._adding_position())
+            stack.enter_context(self.state.adding(str(path)))
             checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
             # Sharded strategies would use the path of rank 0 in all pods.
             stack.enter_context(saving.replacing(strategy, _checkpoint_io=plugin, broadcast=lambda value, *_: value))
@@ -458,7 +479,18 @@ class _Loop:
         if self._position is not None or begins_epoch:
             loop["state_dict"].pop("combined_loader", None)
 
+    def run(self, original: Callable[[], Any]) -> Any:
+        result = original()
+        self.state.end_training()
+        return result
+
+    def begin_training(self, original: Callable[[], Any]) -> Any:
+        result = original()
+        self.state.begin_training()
+        return result
+
     def begin_epoch(self, original: Callable[[], Any]) -> Any:
+        self.state.begin_epoch()
         if self._position is not None and self._position["loaders"] is None:
             self._finish_resume(self._position)
         return original()
@@ -466,7 +498,8 @@ class _Loop:
     @passing_errors()  # It runs the script's loaders.
     def begin_batches(self, original: Callable[[], Any]) -> Any:
         if (position := self._position) is None:
-            return original()
+            return self.state.begin_batches(original)
+        self.state.script.put_back()
         loop = self.trainer.fit_loop
         if (sampler := _find_wrapped_sampler(self.trainer)) is not None:
             setattr(sampler, _RESTORED_SHUFFLE, position["shuffle"])
@@ -503,32 +536,6 @@ def _read_data_digest(trainer: Any) -> str:
     elif isinstance(data, dict):
         data = list(data.values())
     return compute_data_digest(*filter(is_dataset, data if isinstance(data, (list, tuple)) else [data]))
-
-
-def _warn_about_copy(trainer: Any) -> None:
-    if holder := _find_callback_with_copy(trainer):
-        remember_holder(holder)
-        checkpoints.warn(
-            f"The callback {holder} keeps a copy of the weights, which Lightning's checkpoints do not contain.",
-            "Give the callback the methods state_dict and load_state_dict.",
-            affects_resume=True,
-        )
-
-
-@guarded
-def _find_callback_with_copy(trainer: Any) -> str | None:
-    """Return the name of a callback of the script that works with a copy of the weights in each step, and saves
-    nothing."""
-    model = trainer.lightning_module
-    for callback in trainer.callbacks:
-        if find_user_code(
-            [*list_methods([callback], "state_dict"), *list_methods([callback, model], "on_save_checkpoint")]
-        ):
-            continue
-        for method in list_methods([callback], "on_train_batch_end", "on_before_zero_grad"):
-            if inspect.isfunction(method) and find_user_code([method]) and holds_copy(callback, method, model):
-                return type(callback).__name__
-    return None
 
 
 def _find_wrapped_sampler(trainer: Any) -> Any:
@@ -699,9 +706,12 @@ def _attach(module: Any) -> None:
     callbacks = sys.modules.get(module.__name__.replace("trainer.trainer", "callbacks"))
     wrap(getattr(callbacks, "ModelCheckpoint", None), "_should_remove_checkpoint", session.should_remove)
     wrap(call, "_call_callback_hooks", session.call_hooks)
+    wrap(call, "_call_lightning_module_hook", session.call_module_hook)
     before_call(getattr(module, "_LoggerConnector", None), "log_metrics", _report_logged)
     fit_loop = getattr(module, "_FitLoop", None)
     epoch_loop = getattr(sys.modules.get(getattr(fit_loop, "__module__", "")), "_TrainingEpochLoop", None)
+    session.follow(fit_loop, "run", _Loop.run)
+    session.follow(fit_loop, "on_run_start", _Loop.begin_training)
     session.follow(fit_loop, "on_advance_start", _Loop.begin_epoch)
     session.follow(fit_loop, "on_advance_end", _Loop.end_epoch)
     session.follow(epoch_loop, "on_run_start", _Loop.begin_batches)

@@ -284,7 +284,7 @@ def test_offloaded_weights_and_small_files_are_not_read() -> None:
 
 def test_ordinary_steps_read_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     loop = Loop().train(2)
-    for name in ("_get_local_part", "_read_rates"):
+    for name in ("get_local_part", "_read_rates"):
         monkeypatch.delattr(state_digest, name)
     loop.train(2)
 

@@ -1,0 +1,435 @@
+"""Keeps what a training changes beside the framework's state, and puts it back in a resume that the job injects.
+
+That is `requires_grad`, the script's own callbacks, and the attributes that its module adds. Weights also count in a
+library's callback, and in the variables that a callback names in each step, because an average is often kept there.
+
+Lifecycle
+---------
+1. `load` gets the state of the checkpoint, if the stage resumes.
+2. `begin` describes the objects once the start-of-training hooks have ended.
+3. `put_back` changes them as the earlier attempts had.
+4. `write` or `gather` takes the state for a save. A tensor that rank 0 has too is stored only there.
+
+Weights that have changed and cannot be put back leave a mark, for which later attempts do not resume the script.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import io
+import math
+import sys
+import time
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from ..checkpoints import checkpoints
+from ..patching import guarded, log
+from ..requested_saves.save_hooks import find_user_code, list_methods
+from ..resume.mailbox import Mailbox
+from ..resume.object_state import (
+    Clocks,
+    Node,
+    NotRestorableError,
+    Scanner,
+    Variables,
+    compute_patch,
+    is_own_class,
+    list_tensors,
+    plan_changes,
+)
+from ..training_facts import read_shape
+from ..training_stages import CauseAndRemedy
+
+FILE_NAME = "deepseekjob_state_{rank}.pt"
+MIN_COPIED_FRACTION = 0.5
+"""An average may leave out some of the trained parameters."""
+WRITE_TIMEOUT_SECONDS = 300.0
+"""How long a rank with tensors waits for rank 0, which first writes the model. It then stores them itself."""
+GATHER_TIMEOUT_SECONDS = 60.0
+MAX_SENT_BYTES = 64 * 2**20
+"""The most that rank 0 takes of another rank's own tensors in one object, if the checkpoint is a single file."""
+
+
+class Conventions(NamedTuple):
+    """The names of the methods of a framework's callbacks."""
+
+    step_methods: tuple[str, ...]
+    state_method: str
+    """Its result is saved and restored by the framework."""
+    save_method: str
+    """In it, a callback may save weights by itself."""
+
+
+@dataclass
+class _Subject:
+    """An object that is restored whole or not at all."""
+
+    name: str
+    target: Any
+    is_own: bool = True
+    """Whether it is the script's. Otherwise, it matters only if weights have changed in it."""
+    variables: Variables | None = None
+    is_in_each_step: bool = False
+    saves_itself: bool = False
+    initial: list[Node] = field(default_factory=list)
+    """The trees of the target and the variables when the training began."""
+    early_tensors: dict[str, str] = field(default_factory=dict)
+    """The layout for the mark of each tensor that it had until the end of the first step."""
+    restored: Sequence[Any] = (None, None)
+    obstacle: str = ""
+    """Why a resume has left it as it was. Its changes since then are only a part of its history."""
+
+    @property
+    def roots(self) -> list[Any]:
+        return [self.target, self.variables or Variables(())]
+
+
+class ScriptState:
+    """The state of the script's objects during one stage."""
+
+    def __init__(self, conventions: Conventions, world_size: int) -> None:
+        self._conventions = conventions
+        self._mailbox = Mailbox(world_size)
+        self._clocks = Clocks()
+        self._model: Any = None
+        self._foreign: list[object] = []
+        self._subjects: list[_Subject] = []
+        self._initial_trainable: dict[str, bool] | None = None
+        self._saved: dict[str, Any] | None = None
+        """The loaded state, until it is put back."""
+        self._has_stepped = False
+        self._saved_bytes = 0
+
+    # --- The beginning of a stage ---
+
+    @guarded
+    def find_obstacle(self, callbacks: Iterable[object]) -> CauseAndRemedy | None:
+        """Return why the script must not be resumed, if an earlier attempt has changed weights that no save has."""
+        for subject in self._list_callbacks(callbacks):
+            if _prevents_resume(subject) and _to_mark(subject) in checkpoints.record.briefing.marks:
+                return self._describe_loss(subject)
+        return None
+
+    @guarded
+    def begin(self, model: Any, callbacks: Sequence[object], foreign: Iterable[object]) -> None:
+        """Describe the objects as the training finds them. `foreign` has those of the framework."""
+        self._model = model
+        self._foreign = [*foreign, *callbacks]
+        self._initial_trainable = self._read_trainable()
+        subjects = list(self._list_callbacks(callbacks))
+        if any(is_own_class(base) for module in model.modules() for base in type(module).__mro__):
+            subjects.append(_Subject(f"module {type(model).__name__}", model))
+        scanner = Scanner(model, self._foreign)
+        self._subjects = []
+        for subject in subjects:
+            if initial := _scan(scanner, subject):
+                subject.initial = initial
+                subject.early_tensors = _list_layouts(initial)
+                self._subjects.append(subject)
+
+    @guarded
+    def end_step(self) -> None:
+        """Note the tensors after the first step, so that a teacher which is loaded late does not count as a change."""
+        if self._has_stepped or self._model is None:
+            return
+        self._has_stepped = True
+        scanner = Scanner(self._model, self._foreign)
+        for subject in self._subjects:
+            trees = _scan(scanner, subject) or ()
+            new = (node for tree in trees for node in list_tensors(tree) if node.mark not in subject.early_tensors)
+            self._saved_bytes += sum(node.detail.reference().nbytes for node in new)
+            subject.early_tensors.update(_list_layouts(trees))
+
+    def _list_callbacks(self, callbacks: Iterable[object]) -> Iterator[_Subject]:
+        counts: Counter[str] = Counter()
+        for callback in callbacks:
+            name = type(callback).__name__
+            counts[name] += 1
+            if find_user_code(list_methods([callback], self._conventions.state_method)):
+                continue
+            methods = list_methods([callback], *self._conventions.step_methods)
+            own = [inspect.unwrap(item) for item in methods if inspect.isfunction(item) and find_user_code([item])]
+            yield _Subject(
+                f"callback {name}" if counts[name] == 1 else f"callback {name} ({counts[name]})",
+                callback,
+                is_own_class(type(callback)),
+                Variables(filter(inspect.isfunction, own)),
+                is_in_each_step=bool(own),
+                saves_itself=bool(find_user_code(list_methods([callback], self._conventions.save_method))),
+            )
+
+    def _read_trainable(self) -> dict[str, bool]:
+        return {name: parameter.requires_grad for name, parameter in self._model.named_parameters()}
+
+    # --- Saving ---
+
+    def estimate_bytes(self) -> int:
+        """Return the size of the tensors in this rank's last save, or else of those that the first step has changed."""
+        return self._saved_bytes
+
+    def write(self, directory: Path, step: int) -> None:
+        """Add this rank's file to the directory of a checkpoint, unless the training has changed nothing."""
+        path = directory / FILE_NAME.format(rank=self._mailbox.rank)
+        state, _ = self._take(step, WRITE_TIMEOUT_SECONDS, math.inf)
+        path.unlink(missing_ok=True)  # An earlier attempt may have saved the same step.
+        if state["has_changes"] and directory.is_dir():
+            sys.modules["torch"].save(state, path)
+
+    @guarded
+    def try_write(self, directory: Path, step: int) -> None:
+        """Do the same for a save of the script, which must not fail because of this file."""
+        try:
+            self.write(directory, step)
+        except Exception:
+            _warn_about_failure()
+            (directory / FILE_NAME.format(rank=self._mailbox.rank)).unlink(missing_ok=True)
+            raise
+
+    @guarded
+    def gather(self, step: int, **entries: object) -> dict[int, Any] | None:
+        """Return the states by rank, each with these further entries. Only rank 0 gets more than its own."""
+        torch: Any = sys.modules["torch"]
+        mailbox = self._mailbox
+        state, shared = self._take(step, GATHER_TIMEOUT_SECONDS, MAX_SENT_BYTES if mailbox.rank else math.inf)
+        state.update(entries)
+        if mailbox.rank:
+            buffer = io.BytesIO()
+            inspect.unwrap(torch.save)(state, buffer)  # The hook's wrapper would look for the buffer's file.
+            mailbox.send(0, buffer.getvalue())
+            # Under ZeRO-3, each rank writes and reads a file of its own.
+            return {mailbox.rank: {**state, "tensors": {**state["tensors"], **shared}}}
+        states = {0: state}
+        deadline = time.monotonic() + GATHER_TIMEOUT_SECONDS
+        for rank in range(1, mailbox.world_size):
+            if (data := mailbox.receive(rank, deadline)) is None:
+                _warn_about_failure()
+                return None
+            states[rank] = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
+        return states
+
+    def _take(self, step: int, timeout_seconds: float, max_bytes: float) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return this rank's state, and the tensors that it leaves to rank 0."""
+        mailbox = self._mailbox
+        mailbox.begin_round(step)
+        taken = []
+        if self._subjects:
+            scanner = Scanner(self._model, self._foreign)
+            taken = [(subject, *self._compare(scanner, subject)) for subject in self._subjects]
+        marks = {mark for _, _, tensors in taken for mark in tensors}
+        first_marks: set[str] = set()
+        if not mailbox.rank:
+            for rank in range(1, mailbox.world_size):
+                mailbox.send(rank, "\n".join(marks).encode())
+        elif data := mailbox.receive(0, time.monotonic() + (timeout_seconds if marks else 0)):
+            first_marks = set(data.decode().split("\n"))
+
+        objects = {}
+        kept: dict[str, Any] = {}
+        shared: dict[str, Any] = {}
+        for subject, entry, tensors in taken:
+            if sum(tensor.nbytes for mark, tensor in tensors.items() if mark not in first_marks) > max_bytes:
+                entry.update(patches=[None, None], obstacle="its tensors are large and differ between the ranks")
+                tensors.clear()
+            if entry["obstacle"] and entry["has_weights"]:
+                self._report_loss(subject)
+            if subject.is_own or entry["has_weights"]:
+                objects[subject.name] = entry
+            for mark, tensor in tensors.items():
+                (shared if mark in first_marks else kept)[mark] = _detach(tensor)
+        self._saved_bytes = sum(tensor.nbytes for tensor in kept.values())
+        trainable = None if self._model is None else self._read_trainable()
+        if trainable == self._initial_trainable:
+            trainable = None
+        has_changes = trainable is not None or any(
+            any(entry["patches"]) or entry["obstacle"] or entry["constants"] for entry in objects.values()
+        )
+        state = {"world_size": mailbox.world_size, "objects": objects, "trainable": trainable, "tensors": kept}
+        return {**state, "has_changes": has_changes}, shared
+
+    def _compare(self, scanner: Scanner, subject: _Subject) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the entry of an object in a save, and the tensors that it refers to."""
+        patches: list[Any] = [None, None]
+        tensors: dict[str, Any] = {}
+        obstacle = subject.obstacle
+        has_weights = False
+        trees = _scan(scanner, subject)
+        if trees is None:
+            obstacle = "it could not be read"
+        is_clock = self._clocks.build_test(scanner.classes)
+        weights = [self._has_changed_weights(subject, tree) for tree in trees or ()]
+        for index, (old, new, earlier) in enumerate(zip(subject.initial, trees or (), subject.restored)):
+            has_weights = has_weights or weights[index]
+            # Other variables are the script's, and a library restores its callbacks as far as it wants to.
+            is_needed = weights[index] or earlier or (index == 0 and (subject.is_own or any(weights)))
+            if is_needed and not obstacle:
+                try:
+                    patches[index] = compute_patch(old, new, earlier, is_clock, tensors)
+                except NotRestorableError as error:
+                    obstacle = f"{_to_path(error)} has changed, and is not just a number, a text or a tensor"
+        has_weights = has_weights or (not subject.is_own and any(subject.restored))
+        if obstacle:
+            return {"patches": [None, None], "obstacle": obstacle, "has_weights": has_weights, "constants": 0}, {}
+        constants = self._digest_constant_weights(subject, patches)
+        return {"patches": patches, "obstacle": "", "has_weights": has_weights, "constants": constants}, tensors
+
+    def _has_changed_weights(self, subject: _Subject, tree: Node) -> bool:
+        changed = [node for node in list_tensors(tree) if node.mark not in subject.early_tensors]
+        layouts = set(subject.early_tensors.values())  # A parameter in another layout was only cast or gathered.
+        has_trained = any(node.detail.is_parameter and node.detail.layout in layouts for node in changed)
+        return has_trained or self._is_copy(changed)
+
+    def _is_copy(self, tensors: Sequence[Node]) -> bool:
+        """Return whether tensors have the shapes of the trained parameters, or one has all of their elements."""
+        if not tensors:
+            return False
+        shapes = Counter(node.detail.shape for node in tensors)
+        trained = Counter(read_shape(parameter) for parameter in self._model.parameters() if parameter.requires_grad)
+        size = sum(map(math.prod, trained.elements()))
+        copied = sum(map(math.prod, (trained & shapes).elements()))
+        return size > 1 and ((size,) in shapes or copied >= MIN_COPIED_FRACTION * size)
+
+    def _digest_constant_weights(self, subject: _Subject, patches: Sequence[Any]) -> int:
+        """Return a checksum of the copy of the weights in an object that the patches leave alone, or 0 without one."""
+        kept = [node for tree, patch in zip(subject.initial, patches) for node in list_tensors(tree, patch)]
+        return zlib.crc32("".join(sorted(node.mark for node in kept)).encode()) if self._is_copy(kept) else 0
+
+    def _report_loss(self, subject: _Subject) -> None:
+        if _prevents_resume(subject):
+            checkpoints.stages.add_mark(_to_mark(subject))
+            checkpoints.stages.rule_out_resume()
+        if not subject.saves_itself:
+            checkpoints.warn(*self._describe_loss(subject), affects_resume=True)
+
+    def _describe_loss(self, subject: _Subject) -> CauseAndRemedy:
+        effect = "a restart loses all steps" if _prevents_resume(subject) else "a resume loses these changes"
+        return (
+            f"The {subject.name} changes weights of its own that the job cannot put back, so {effect}.",
+            "Create them unsharded before the first step, and change only numbers, texts and tensors beside them."
+            f" Or save them in {self._conventions.save_method}, and load them yourself.",
+        )
+
+    # --- Resuming ---
+
+    @guarded
+    def read(self, directory: Path) -> None:
+        """Load the files that `write` has added to a checkpoint."""
+        paths = {rank: directory / FILE_NAME.format(rank=rank) for rank in (0, self._mailbox.rank)}
+        load = functools.partial(sys.modules["torch"].load, map_location="cpu", weights_only=True, mmap=True)
+        try:
+            self.load({rank: load(str(path)) for rank, path in paths.items() if path.is_file()})
+        except Exception:
+            _warn_about_failure()
+            raise
+
+    @guarded
+    def load(self, states: Mapping[int, Any]) -> None:
+        """Keep this rank's state from a checkpoint. With another number of ranks, each gets that of rank 0."""
+        first = states.get(0)
+        is_resized = first is not None and first["world_size"] != self._mailbox.world_size
+        if (state := first if is_resized else states.get(self._mailbox.rank)) is not None:
+            self._saved = {**state, "tensors": {**(first or state)["tensors"], **state["tensors"]}}
+
+    @guarded
+    def put_back(self, *, is_final: bool = True) -> None:
+        """Apply the loaded state, if there is one. Unless this is final, the next call applies it again."""
+        saved = self._saved
+        if saved is None or self._model is None:
+            return
+        if is_final:
+            self._saved = None
+        subjects = [subject for subject in self._subjects if subject.name in saved["objects"]]
+        if checkpoints.resume.injected is None:
+            for subject in subjects:
+                if saved["objects"][subject.name]["has_weights"] and not subject.saves_itself:
+                    checkpoints.warn(
+                        f"The script resumes by itself, so the {subject.name} loses the weights that it had changed.",
+                        "Leave the resume to the job, or save and load these weights yourself.",
+                        affects_resume=True,
+                    )
+            return
+        if saved["trainable"] is not None:
+            self._initial_trainable = None
+            for name, parameter in self._model.named_parameters():
+                parameter.requires_grad_(saved["trainable"].get(name, parameter.requires_grad))
+        scanner = Scanner(self._model, self._foreign)
+        for subject in subjects:
+            entry = saved["objects"][subject.name]
+            subject.obstacle = entry["obstacle"] or _apply(scanner, subject, entry["patches"], saved["tensors"])
+            if is_final:
+                self._report_outcome(subject, entry)
+
+    def _report_outcome(self, subject: _Subject, entry: Mapping[str, Any]) -> None:
+        if not self._mailbox.rank:
+            outcome = f"left {subject.name} as the script made it, because {subject.obstacle}"
+            log(outcome if subject.obstacle else f"restored {subject.name}")
+        if subject.saves_itself:
+            return
+        if subject.obstacle:
+            has_lost_weights = entry["has_weights"] and not entry["obstacle"]  # Otherwise, the save has warned.
+        else:
+            has_lost_weights = entry["constants"] not in (0, self._digest_constant_weights(subject, entry["patches"]))
+        if has_lost_weights:
+            checkpoints.warn(
+                f"The {subject.name} has other weights of its own than before the restart.",
+                "Create them in the same way at each start, before the training begins.",
+                affects_resume=True,
+            )
+
+
+@guarded
+def _scan(scanner: Scanner, subject: _Subject) -> list[Node]:
+    """Return the trees of an object and its variables. The object comes last, so that the scanner has its classes."""
+    pairs = list(zip(subject.roots, subject.initial or (None, None)))
+    return [scanner.scan(root, initial) for root, initial in reversed(pairs)][::-1]
+
+
+def _apply(scanner: Scanner, subject: _Subject, patches: Sequence[Any], tensors: Mapping[str, Any]) -> str:
+    """Apply the patches of an object and its variables. Returns why nothing was applied, or an empty string."""
+    changes: list[Callable[[], object]] = []
+    try:
+        for root, patch in zip(subject.roots, patches):
+            plan_changes(scanner, root, patch, tensors, changes)
+    except NotRestorableError as error:
+        return f"{_to_path(error)} no longer fits what was saved"
+    except (KeyError, RuntimeError, TypeError) as error:  # A file is missing, or a device is full.
+        return f"its state could not be loaded: {error!r:.200}"
+    for change in changes:
+        change()
+    subject.restored = patches
+    return ""
+
+
+def _list_layouts(trees: Iterable[Node]) -> dict[str, str]:
+    return {node.mark: node.detail.layout for tree in trees for node in list_tensors(tree)}
+
+
+def _detach(tensor: Any) -> Any:
+    """Return a tensor for `torch.save`, which would write the whole storage of a view."""
+    plain = tensor.detach()
+    return plain.clone() if plain.untyped_storage().nbytes() != plain.nbytes else plain
+
+
+def _prevents_resume(subject: _Subject) -> bool:
+    return subject.is_in_each_step and not subject.saves_itself
+
+
+def _to_mark(subject: _Subject) -> str:
+    return f"holds-weights/{zlib.crc32(type(subject.target).__name__.encode())}"
+
+
+def _to_path(error: NotRestorableError) -> str:
+    return ".".join(map(str, error.args))[:100] or "it"
+
+
+def _warn_about_failure() -> None:
+    checkpoints.warn(
+        "A rank could not save or load the state of the script's callbacks and module.",
+        "Let all ranks take part in each save, and look for an error in the log.",
+        affects_resume=True,
+    )

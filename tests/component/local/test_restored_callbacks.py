@@ -1,0 +1,107 @@
+"""A script that the job resumes ends as its uninterrupted run does, with the state of its callbacks and its module."""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from ciuic.ipc.save_requests import MIN_INTERVAL_ENV
+from tests.support import WORKLOADS, environments
+from tests.support.local_runs import TIMEOUT_SECONDS, call
+
+torch = pytest.importorskip("torch")
+
+
+def build_command(case: str, ranks: int) -> list[str]:
+    python = environments.install("lightning") / "bin/python" if case.startswith("lightning") else sys.executable
+    launcher = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"]
+    return [str(python), *(launcher if ranks > 1 else ()), str(WORKLOADS / "stateful_scripts.py"), case]
+
+
+def run_job(directory: Path, case: str, *kills: object, ranks: int = 1) -> str:
+    env = {MIN_INTERVAL_ENV: "0" if case.endswith("automatic") else "3600"}
+    job = call(directory, "run", "--name", "job", "--", *build_command(case, ranks), *map(str, kills), env=env)
+    assert job.returncode == 0 and "the startup hook ignored" not in job.stdout, job.stdout
+    return job.stdout
+
+
+def run_bare(directory: Path, case: str, *, ranks: int = 1) -> list[list]:
+    """Return the results of an uninterrupted run with the seeds of the job in a directory."""
+    bare = directory / "bare"
+    bare.mkdir()
+    for seed in directory.glob("seed-*"):
+        shutil.copy(seed, bare)
+    subprocess.run(build_command(case, ranks), cwd=bare, check=True, timeout=TIMEOUT_SECONDS)
+    return read_results(bare)
+
+
+def read_results(directory: Path) -> list[list]:
+    return [json.loads(path.read_text()) for path in sorted(directory.glob("result-*.json"))]
+
+
+def count_starts(directory: Path, step: int) -> int:
+    return (directory / "steps").read_text().split().count(str(step))
+
+
+@pytest.mark.parametrize("kills", [pytest.param([7], marks=pytest.mark.suite("frameworks")), [7, 13]], ids=str)
+def test_trainer_on_two_ranks_ends_as_without_a_kill(tmp_path: Path, kills: list[int]) -> None:
+    output = run_job(tmp_path, "trainer", *kills, ranks=2)
+    assert count_starts(tmp_path, 0) == 1, output
+    assert read_results(tmp_path) == run_bare(tmp_path, "trainer", ranks=2), output
+    for name in ("callback KeepBest", "callback Average", "callback Teacher", "module Net"):
+        assert output.count(f"restored {name}") == len(kills), output
+    for name in ("LazyFile", "HookOnce", "TimeLimit"):
+        assert output.count(f"left callback {name} as") == len(kills), output
+    states = [torch.load(path, weights_only=True) for path in sorted(tmp_path.glob("out/*-20/deepseekjob_state_*"))]
+    assert [len(state["tensors"]) for state in states] == [2, 0], "The average is stored once, and the teacher never"
+
+
+@pytest.mark.suite("frameworks")
+@pytest.mark.parametrize("case", ["trainer-automatic", "lightning-automatic"])
+def test_automatic_save_has_the_state_too(tmp_path: Path, case: str) -> None:
+    output = run_job(tmp_path, case, 18)
+    assert count_starts(tmp_path, 0) == 1 and read_results(tmp_path) == run_bare(tmp_path, case), output
+
+
+@pytest.mark.suite("frameworks")
+def test_average_that_cannot_be_put_back_prevents_the_resume(tmp_path: Path) -> None:
+    command = ("run", "--name", "job", "--", *build_command("late-average", 1), "7")
+    output = call(tmp_path, *command).stdout
+    assert "LateAverage changes weights of its own" in output and "Protected" not in output, output
+    assert "--resume-args" not in output and "resuming Hugging Face" not in output, output
+
+
+@pytest.mark.suite("frameworks")
+@pytest.mark.parametrize("kills", [[10], [10, 14]], ids=str)
+def test_backbone_finetuning_ends_as_without_a_kill(tmp_path: Path, kills: list[int]) -> None:
+    output = run_job(tmp_path, "lightning", *kills)
+    assert count_starts(tmp_path, 0) == 1, output
+    assert read_results(tmp_path) == run_bare(tmp_path, "lightning"), output
+    assert output.count("restored callback Average") == len(kills), output
+    (checkpoint,) = (tmp_path / "out").iterdir()
+    assert torch.load(checkpoint, weights_only=True)["global_step"] == 20
+
+
+@pytest.mark.suite("frameworks")
+def test_finished_lightning_training_gets_its_state_back(tmp_path: Path) -> None:
+    assert call(tmp_path, "run", "--name", "job", "--", *build_command("lightning", 1), "end").returncode != 0
+    output = run_job(tmp_path, "lightning", "end")
+    assert count_starts(tmp_path, 0) == 1 and read_results(tmp_path) == run_bare(tmp_path, "lightning"), output
+
+
+@pytest.mark.suite("frameworks")
+def test_backbone_finetuning_resumes_on_two_ranks(tmp_path: Path) -> None:
+    output = run_job(tmp_path, "lightning", 10, ranks=2)
+    assert count_starts(tmp_path, 0) == 1, output
+    first, second = read_results(tmp_path)
+    assert first[:2] == second[:2] == [20, 20] and first[-1] != second[-1], "Each rank gets its own losses back"
+
+
+@pytest.mark.suite("frameworks")
+def test_lightning_save_has_what_the_module_changes_after_the_callbacks(tmp_path: Path) -> None:
+    output = run_job(tmp_path, "lightning-steps", 11)
+    batches, losses, *_ = read_results(tmp_path)[0]
+    assert count_starts(tmp_path, 0) == 1 and batches == losses == 20, output
