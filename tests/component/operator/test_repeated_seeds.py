@@ -22,14 +22,14 @@ async def run(operator, job, tmp_path):
     kubelet = asyncio.create_task(pods.run())
 
     async def crash(command, attempts, **spec):
-        """Crash each attempt but the last after its save, and return the draws of each attempt and rank."""
+        """Crash attempt 1 before a save and later ones after one, and return the draws of each attempt and rank."""
         checkpoint = {"directory": str(tmp_path / "output"), "automaticSaves": {"mode": "Disabled"}}
         job.apply(command=command, checkpoint=checkpoint, **spec)
-        for attempt in range(1, attempts + 1):
+        for attempt in range(2, attempts + 1):
             (tmp_path / f"end-{attempt - 1}").touch()
             await eventually(
                 f"the save of attempt {attempt}",
-                lambda attempt=attempt: f"found checkpoint {2 * attempt}.a{attempt}" in pods.log(),
+                lambda attempt=attempt: f"found checkpoint {2 * (attempt - 1)}.a{attempt}" in pods.log(),
             )
         files = [sorted(tmp_path.glob(f"draws-{attempt}-*")) for attempt in range(1, attempts + 1)]
         return [[json.loads(file.read_text()) for file in ranks] for ranks in files]
@@ -45,15 +45,16 @@ def list_reasons(job):
 
 
 async def test_each_rank_repeats_its_draws_and_all_have_one_hash_seed(run, job, tmp_path):
-    first, *later = await run([sys.executable, str(SCRIPT), str(tmp_path)], 3, nodes=2, ranksPerNode=2)
-    assert later == [first, first]
-    assert [len(set(values)) for values in zip(*first, strict=True)] == [4, 4, 1]
+    command = [sys.executable, str(SCRIPT), str(tmp_path)]
+    unsaved, saved, *resumed = await run(command, 4, nodes=2, ranksPerNode=2, hook={"prefork": "Enabled"})
+    assert resumed == [saved, saved]
+    assert [len(set(values)) for values in zip(*unsaved, *saved, strict=True)] == [8, 8, 1]
     assert "ResumeInexact" not in list_reasons(job)
-    assert len({file.read_text() for file in tmp_path.glob("parent-*")}) == 4, "the restarts are warm"
+    assert [entry["start"]["kind"] for entry in job.status()["failureHistory"]] == ["Warm", "Cold", "Warm"]
 
 
 async def test_resume_with_another_seed_and_unknown_data_is_inexact(run, job, tmp_path):
     start = f"{sys.executable} {SCRIPT} {tmp_path}"
-    (first,), (second,) = await run(["bash", "-c", f"{start} --prepare && {start} $RANDOM$RANDOM"], 2, nodes=1)
-    assert first[:2] != second[:2]
+    _, (saved,), (resumed,) = await run(["bash", "-c", f"{start} --prepare && {start} $RANDOM$RANDOM"], 3, nodes=1)
+    assert resumed[:2] != saved[:2]
     await eventually("the warning", lambda: "ResumeInexact" in list_reasons(job))

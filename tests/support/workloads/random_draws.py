@@ -1,6 +1,6 @@
 """Records what each start has drawn, saves once with a small framework of its own, and crashes when it is told to.
 
-Usage: `random_draws.py DIRECTORY [ARGUMENT...]`. With the argument `--prepare`, it does nothing.
+Usage: `random_draws.py DIRECTORY [ARGUMENT...]`. With the argument `--prepare`, it does nothing. Attempt 1 never saves.
 """
 
 import json
@@ -21,7 +21,6 @@ if "--prepare" in sys.argv:
 base, attempt, rank = Path(sys.argv[1]), int(os.environ["CIUIC_ATTEMPT"]), os.environ["RANK"]
 draws = [random.random(), numpy.random.random(), hash("text")]
 (base / f"draws-{attempt}-{rank}").write_text(json.dumps(draws))
-(base / f"parent-{attempt}-{rank}").write_text(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[1])
 
 restored = checkpoints.begin_stage("Test", base / "output")
 first = int(Path(restored, rank).read_text()) if restored else 0
@@ -29,11 +28,11 @@ if restored:
     checkpoints.report_load(restored)
 heartbeats.begin_training(base, first)
 step = first
-while not (base / f"end-{attempt}").exists():
+while step < first + 2 or not (base / f"end-{attempt}").exists():
     if step < first + 2:
         step += 1
         heartbeats.complete_batch(step)
-    elif not (save := base / f"output/step-{step}").joinpath(rank).exists():
+    elif attempt > 1 and not (save := base / f"output/step-{step}").joinpath(rank).exists():
         with checkpoints.saving(save, Scope.RANK, step=step):
             save.mkdir(parents=True, exist_ok=True)
             (save / rank).write_text(str(step))
