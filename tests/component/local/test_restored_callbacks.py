@@ -70,8 +70,9 @@ def test_automatic_save_has_the_state_too(tmp_path: Path, case: str) -> None:
 def test_average_that_cannot_be_put_back_prevents_the_resume(tmp_path: Path) -> None:
     command = ("run", "--name", "job", "--", *build_command("late-average", 1), "7")
     output = call(tmp_path, *command).stdout
-    assert "LateAverage changes weights of its own" in output and "Protected" not in output, output
-    assert "--resume-args" not in output and "resuming Hugging Face" not in output, output
+    assert "LateAverage changes weights of its own" in output and "Not restarted" in output, output
+    output = call(tmp_path, *command).stdout
+    assert count_starts(tmp_path, 0) == 2 and "Protected" not in output, output
 
 
 @pytest.mark.suite("frameworks")

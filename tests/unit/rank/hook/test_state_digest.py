@@ -176,6 +176,18 @@ def test_trainable_layer_is_compared(epochs: list[bool], at_save: bool, resumed:
     assert comparison.cause.endswith("requires_grad: 0.weight, 0.bias.") == (verdict is StateVerdict.SUSPECT)
 
 
+@pytest.mark.parametrize(("value", "verdict"), [(1.0, StateVerdict.MATCH), (-1.0, StateVerdict.UNKNOWN)])
+def test_optimizer_that_has_gained_a_group_is_compared(value: float, verdict: StateVerdict) -> None:
+    """Under DDP, the weights of such a group differ between the ranks, so other values are no mismatch."""
+
+    def add_group(loop: Loop, value: float) -> Loop:
+        loop.optimizer.add_param_group({"params": [torch.full((64,), value, requires_grad=True)]})
+        return loop
+
+    state, digest = add_group(Loop(schedule="manual").train(3), 1.0).train(1).save()
+    assert add_group(Loop(digest, schedule="manual"), value).load(state).judge().verdict is verdict
+
+
 def test_models_that_are_frozen_in_turn_match() -> None:
     def train_in_turn(*loops: Loop) -> None:
         loops[1].tracker = loops[0].tracker
