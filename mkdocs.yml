@@ -85,6 +85,7 @@ nav:
       - How a script is protected:
           - scripts/compatibility.md
           - scripts/checkpoints.md
+          - scripts/resume.md
           - scripts/heartbeats.md
           - scripts/launchers.md
           - scripts/startup-hook.md

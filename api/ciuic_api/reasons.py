@@ -1235,5 +1235,6 @@ def suggest_command(
     # The namespace is always explicit, because the reader's current one may differ.
     command = template.format(n=f"-n {namespace}", job=job, node=node, rank="all" if rank is None else rank)
     if options == LOCAL_OPTION:
-        return localize_commands(command) if template.split()[2] in LOCAL_COMMANDS else None
+        is_local = template.split()[2] in LOCAL_COMMANDS and template != _START_NEW_RUN  # That takes another --name.
+        return localize_commands(command) if is_local else None
     return " && ".join(f"{part}{options}" for part in command.split(" && "))
