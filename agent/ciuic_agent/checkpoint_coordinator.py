@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from ciuic.ipc.save_requests import Orders
 from ciuic.protocol.records import CheckpointId
 from ciuic.protocol.variables import needs_declared_save
-from ciuic_agent.automatic_saves.requests import SaveRequester
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.restorer import Restorer
 from ciuic_agent.checkpoints.run_scanner import RunScanner
@@ -31,6 +30,7 @@ from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.pod_state import PodState
 from ciuic_agent.saves.periods import PeriodLog
+from ciuic_agent.saves.requested.requests import SaveRequester
 from ciuic_agent.saves.results.upload import create_result_upload
 from ciuic_agent.saves.source import ScriptSource
 from ciuic_agent.threads import Wakeup, run_in_thread

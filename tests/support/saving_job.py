@@ -19,15 +19,14 @@ from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.checkpoint_directory import Save, Scope
 from ciuic.ipc.save_requests import Orders
 from ciuic.protocol.records import CheckpointId
-from ciuic_agent.automatic_saves.requests import SaveRequester
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import Ending, SourceDamagedError
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.periods import PeriodLog
+from ciuic_agent.saves.processes import Access, Activity, ProcessObserver
+from ciuic_agent.saves.requested.requests import SaveRequester
 from ciuic_agent.saves.source import ScriptSource
 from ciuic_agent.saves.watch.coordinator import Coordinator
-from ciuic_agent.saves.watch.processes import Activity, ProcessObserver
-from ciuic_agent.saves.watch.tracker import Access
 from ciuic_agent.saves.watch.watcher import Watcher
 from ciuic_api.wire.agent_config import AgentConfig, StoreConfig
 from ciuic_api.wire.lineage import Attempt, filter_by_lineage

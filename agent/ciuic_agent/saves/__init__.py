@@ -6,9 +6,11 @@ mirrored. `source.py` is the entry point, and `attempt.py` runs these packages f
 - `restore/` prepares the directories before the ranks start.
 - `watch/` makes a checkpoint of each complete save. Updates store the other changes between two saves, and the
   directories as the last process has left them.
+- `requested/` has the script save before a stop and automatically.
 - `results/` stores the other files that the command has written, once it has ended.
 
-The other modules serve several of them. `disk.py` lists the directories, `patterns.py` and `exclusions.py` judge paths,
-and `named_paths.py` finds those in the command. `periods.py` tells when a file was written, and `evidence.py` by whom.
-`resume_files.py` chooses the file from which a plain loop resumes.
+The other modules serve several of them. `disk.py` lists the directories, `processes.py` reads what the hook reports,
+and `staging.py` holds a part until it is uploaded. `patterns.py` and `exclusions.py` judge paths, and `named_paths.py`
+finds those in the command. `periods.py` tells when a file was written, `evidence.py` by whom, and `file_policy.py`
+whether the agent may change it. `resume_files.py` chooses the file from which a plain loop resumes.
 """

@@ -15,13 +15,14 @@ from ciuic.protocol.units import format_bytes
 from ciuic.protocol.variables import DIRECTORY_ENV, RESUME_ENV, build_resume_variables, needs_declared_save
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
-from ciuic_agent.saves.disk import MAX_FILES, is_awaited
+from ciuic_agent.saves.disk import MAX_FILES, UNKNOWN_VOLUME, is_awaited
 from ciuic_agent.saves.periods import PeriodLog
+from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.restore.joint import JointRestore
 from ciuic_agent.saves.restore.observer import ResumeObserver
 from ciuic_agent.saves.restore.plan import RangeServer
 from ciuic_agent.saves.resume_files import find_restored_file
-from ciuic_agent.saves.watch.completion import UNKNOWN_VOLUME, Offer, View
+from ciuic_agent.saves.watch.completion import Offer, View
 from ciuic_agent.saves.watch.coordinator import (
     SILENCE_SECONDS,
     Assignment,
@@ -32,7 +33,6 @@ from ciuic_agent.saves.watch.coordinator import (
 )
 from ciuic_agent.saves.watch.databases import BACKUP_PAUSE_FACTOR, BACKUP_SECONDS
 from ciuic_agent.saves.watch.parts import LARGE_MIRROR_BYTES
-from ciuic_agent.saves.watch.processes import ProcessObserver
 from ciuic_agent.saves.watch.unprotected import UnprotectedSaves
 from ciuic_agent.saves.watch.watcher import Watcher
 from ciuic_agent.threads import Worker

@@ -8,7 +8,7 @@ checkpoint directories.
 
 Beside each directory, the job has a hidden one:
 
-<slot>/held/           links and copies; see `watch/staging.py`
+<slot>/held/           links and copies; see `staging.py`
 <slot>/*.json          the pod's `Journal` and the indexes of its parts, beside the first directory only
 <slot>/<id>.probe      an empty file by which the pods find out once whether they share the volume
 moved/<attempt>/       what a restart has moved aside
@@ -43,12 +43,20 @@ from ciuic.protocol.records import CheckpointId
 from ciuic_agent.host import get_host
 from ciuic_agent.interpreter import get_ready_marker
 from ciuic_agent.ranks.caches import list_own_caches
+from ciuic_agent.saves.file_policy import Evidence
 from ciuic_agent.saves.patterns import find_container, find_match, is_top_level, is_within, is_within_any
-from ciuic_agent.saves.restore.file_policy import Evidence
-from ciuic_agent.saves.watch.completion import UNKNOWN_VOLUME
 from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
-from ciuic_store.parts import DEFAULT_MODE, CheckpointPart, FileVersion, SaveRecord, read_version, read_version_and_mode
+from ciuic_store.parts import (
+    DEFAULT_MODE,
+    SAMPLE_BYTES,
+    CheckpointPart,
+    FileEntry,
+    FileVersion,
+    SaveRecord,
+    read_version,
+    read_version_and_mode,
+)
 from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
@@ -56,6 +64,7 @@ logger = logging.getLogger(__name__)
 Record = TypeVar("Record")
 _Filter = Callable[[str, bool], bool]
 """Gets a path and whether it is a directory, and returns whether a listing leaves it out."""
+UNKNOWN_VOLUME = -1
 MAX_FILES = 200_000
 MAX_WRITTEN = 4096
 EVICTION_FREE_FRACTION = 0.1
@@ -511,6 +520,26 @@ class Disk:
 def _find_root(path: str, roots: Sequence[str]) -> str | None:
     top = "/" if "/" in roots and is_top_level(path) else None
     return next((root for root in roots if is_within(path, root)), top)
+
+
+def list_members(volumes: Sequence[int | None], slot: int) -> tuple[int, ...]:
+    """Return the pods that are known to share a volume with a slot, including that slot."""
+    if volumes[slot] is None or UNKNOWN_VOLUME in volumes:
+        return (slot,)
+    return tuple(other for other, volume in enumerate(volumes) if volume == volumes[slot])
+
+
+def has_been_appended_to(path: str, before: FileEntry, present: FileVersion | None) -> bool:
+    """Return whether a file has only grown since `before`, as a log does.
+
+    A pointer that goes from `step-10` to `step-100` also keeps its start, but a log gains more than a few digits.
+    """
+    if not before.is_start_of(path, present):
+        return False
+    with suppress(OSError), Path(path).open("rb") as file:
+        file.seek(max(0, before.version.size_bytes - 1))
+        return not file.read(SAMPLE_BYTES).isdigit()
+    return False
 
 
 def find_state_dir(root: str, job_uid: str) -> Path:

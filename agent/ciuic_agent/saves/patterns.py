@@ -89,6 +89,11 @@ def list_ancestors(paths: Iterable[str]) -> set[str]:
     return ancestors
 
 
+def list_numbers(names: Iterable[str]) -> list[int]:
+    """Return the numbers in declared names."""
+    return [int(digits) for name in names for digits in re.findall(r"\d{1,15}", name)]
+
+
 class Declarations:
     """The saves that `checkpoint.pattern` and `checkpoint.completionMarker` declare. Paths are absolute."""
 

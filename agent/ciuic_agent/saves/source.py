@@ -24,8 +24,6 @@ from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import BatchDigest
 from ciuic.protocol.records import CheckpointId, Finding
-from ciuic_agent.automatic_saves.collector import Collector
-from ciuic_agent.automatic_saves.requests import SaveRequester
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage
 from ciuic_agent.checkpoints.source import (
     CheckpointSource,
@@ -40,10 +38,12 @@ from ciuic_agent.saves.attempt import MAX_NAMED_FILES, UPDATE_SECONDS, Attempt, 
 from ciuic_agent.saves.disk import Disk, find_state_dir
 from ciuic_agent.saves.patterns import find_container, is_within_any
 from ciuic_agent.saves.periods import PeriodLog
+from ciuic_agent.saves.requested.collector import Collector
+from ciuic_agent.saves.requested.requests import SaveRequester
 from ciuic_agent.saves.restore.joint import JointRestore
 from ciuic_agent.saves.restore.plan import build_plan, open_stored
 from ciuic_agent.saves.results.upload import ResultUpload
-from ciuic_agent.saves.watch.staging import FINAL_UPDATE, StagingArea
+from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
 from ciuic_agent.saves.watch.watcher import Watcher
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig

@@ -200,6 +200,13 @@ def has_reset_schedule(saved: OptimizerDigest, rates: list[list[float]], positio
 # --- Reading tensors ---
 
 
+def read_shape(tensor: Any) -> tuple[int, ...]:
+    """Return the whole shape of a tensor that ZeRO-3 may have partitioned. A lazy module's tensor has none yet."""
+    if hasattr(tensor, "materialize"):
+        return ()
+    return tuple(tensor.ds_shape if hasattr(tensor, "ds_shape") else tensor.shape)
+
+
 def get_local_part(tensor: Any) -> Any:
     """Return this rank's elements of a tensor, or None if they are offloaded or have a format of their own."""
     torch: Any = sys.modules["torch"]

@@ -21,6 +21,7 @@ from ciuic.ipc.rank_env import ATTEMPT
 
 from .patching import find_distributed, guarded
 from .requested_saves.meetings import Meetings, Tally
+from .state_digest import read_shape
 
 MEETING_TIMEOUT_SECONDS = 300.0
 """A rank that prepares its data for longer leaves the facts unknown."""
@@ -114,10 +115,3 @@ def _read_shapes(model: Any) -> str:
         return ""  # FSDP 1 has replaced the shapes, perhaps in an earlier stage that a restart skips.
     shapes = sorted(map(read_shape, parameters))
     return hashlib.sha256(repr(shapes).encode()).hexdigest()[:16] if shapes else ""
-
-
-def read_shape(tensor: Any) -> tuple[int, ...]:
-    """Return the whole shape of a tensor that ZeRO-3 may have partitioned. A lazy module's tensor has none yet."""
-    if hasattr(tensor, "materialize"):
-        return ()
-    return tuple(tensor.ds_shape if hasattr(tensor, "ds_shape") else tensor.shape)

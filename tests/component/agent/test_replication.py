@@ -16,12 +16,12 @@ import pytest
 from ciuic.ipc.attempt_directory import read_instruction
 from ciuic.ipc.save_requests import Orders
 from ciuic.protocol.records import CheckpointId
-from ciuic_agent.automatic_saves.requests import SaveRequester
 from ciuic_agent.peers import heartbeat, replicator
 from ciuic_agent.peers.heartbeat import PeerMonitor
 from ciuic_agent.peers.parts import copy_parts
 from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.ranks.launch import Launcher
+from ciuic_agent.saves.requested.requests import SaveRequester
 from ciuic_api.names import SPARE
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, Handoff, Listener, Peer

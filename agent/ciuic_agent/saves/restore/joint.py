@@ -34,14 +34,13 @@ from ciuic_agent.automatic_saves.storage import INCOMING_DIR, RESTORED_DIR, Auto
 from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
-from ciuic_agent.saves.disk import Disk
+from ciuic_agent.saves.disk import UNKNOWN_VOLUME, Disk, list_members
 from ciuic_agent.saves.patterns import Declarations, find_container, is_pointer, is_within_any, list_ancestors
 from ciuic_agent.saves.restore.confinement import PathSigner, confine_plan, keep_existing_files
 from ciuic_agent.saves.restore.plan import RestorePlan, build_plan, open_stored, place_files
 from ciuic_agent.saves.restore.preparer import Leftovers, Outcome, Preparer, describe_leftovers
 from ciuic_agent.saves.restore.relocation import relocate_stored
-from ciuic_agent.saves.watch import completion
-from ciuic_agent.saves.watch.staging import FINAL_UPDATE, StagingArea
+from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.lineage import is_on_lineage
 from ciuic_api.wire.messages import Directive
@@ -172,7 +171,7 @@ class JointRestore:
         pods = self._gather("leftovers", own) or [own]
         probes = tuple(pod.probe for pod in pods)
         volumes = self._gather("volumes", disk.find_volume(probes) if disk.root and len(pods) > 1 else slot)
-        members = completion.list_members(volumes, slot) if volumes else (slot,)
+        members = list_members(volumes, slot) if volumes else (slot,)
         neighbors = [pods[member] for member in members] if volumes else [own]
         final_attempts = {pod.final_attempt for pod in pods}
         has_final_files = len(pods) == self._config.nodes and len(final_attempts) == 1 and final_attempts != {0}
@@ -197,7 +196,7 @@ class JointRestore:
 
         if keeps_files or not disk.base or slot != members[0]:
             self.outcome = Outcome()
-        elif not volumes or completion.UNKNOWN_VOLUME in volumes:
+        elif not volumes or UNKNOWN_VOLUME in volumes:
             self.outcome = self.preparer.list_missing()
         elif self.outcome is None:
             self.outcome = self.preparer.undo(

@@ -20,8 +20,8 @@ from ciuic.ipc.progress import Progress, Source
 from ciuic.protocol.records import Finding, StateVerdict
 from ciuic_agent.ranks.hidden_failures import MAX_ERROR_CHARACTERS
 from ciuic_agent.ranks.tracebacks import join_message, shorten
+from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.restore.plan import RestorePlan
-from ciuic_agent.saves.watch.processes import ProcessObserver
 from ciuic_api.wire.messages import LoadFailure, ResumeEvidence
 from ciuic_store.parts import NO_STEP, read_version
 from ciuic_store.redaction import redact

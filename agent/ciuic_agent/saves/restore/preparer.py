@@ -23,14 +23,13 @@ from typing import NamedTuple
 import msgspec
 
 from ciuic.protocol.records import CheckpointId
-from ciuic_agent.saves.disk import Disk, keep_directory_time, move_file
+from ciuic_agent.saves import file_policy
+from ciuic_agent.saves.disk import Disk, has_been_appended_to, keep_directory_time, move_file
 from ciuic_agent.saves.evidence import MAX_POINTER_BYTES, find_evidence, find_unfinished_files, settle_records
+from ciuic_agent.saves.file_policy import Action, Evidence, File, Restart
 from ciuic_agent.saves.patterns import Declarations, find_container, is_pointer, is_within
-from ciuic_agent.saves.restore import file_policy
-from ciuic_agent.saves.restore.file_policy import Action, Evidence, File, Restart
 from ciuic_agent.saves.restore.plan import RestoredFile, RestorePlan, create_files
-from ciuic_agent.saves.watch.staging import StagingArea
-from ciuic_agent.saves.watch.tracker import has_been_appended_to
+from ciuic_agent.saves.staging import StagingArea
 from ciuic_api.wire.lineage import is_on_lineage
 from ciuic_api.wire.messages import Directive
 from ciuic_store.backends.base import ObjectNotFoundError

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from ciuic.ipc.atomic_files import write_atomically
 from ciuic_agent.saves.disk import JOURNAL, Journal, find_state_dir, read_record
-from ciuic_agent.saves.watch.staging import identify_file
+from ciuic_agent.saves.staging import identify_file
 from ciuic_api.moved_paths import move_path, move_paths
 from ciuic_store.locations import Location
 from ciuic_store.parts import CheckpointPart, FileEntry, decode_part, read_sample, read_version

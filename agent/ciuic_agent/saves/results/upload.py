@@ -26,8 +26,8 @@ from ciuic_agent.saves.attempt import MAX_NAMED_FILES, Attempt, name_files
 from ciuic_agent.saves.named_paths import list_named_paths
 from ciuic_agent.saves.patterns import find_container
 from ciuic_agent.saves.periods import Period, PeriodLog, is_early
+from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.results.search import MAX_BYTES, MAX_FILES, Findings, Place, Saves, Search, select_files
-from ciuic_agent.saves.watch.processes import ProcessObserver
 from ciuic_agent.saves.watch.unprotected import locate_save
 from ciuic_api.names import AGENT_PATH
 from ciuic_api.wire.agent_config import AgentConfig

@@ -5,5 +5,6 @@
 2. In pod 0, `coordinator.py` collects the views of all pods, and `completion.py` decides that a save is complete.
 3. Each pod describes its part with `parts.py`, and keeps it in `staging.py` until it is uploaded.
 
-Without a store, `unprotected.py` finds the saves that are lost with the pod.
+`records.py` notes what a restart might have to undo. Without a store, `unprotected.py` finds the saves that are
+lost with the pod.
 """

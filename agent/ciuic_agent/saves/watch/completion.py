@@ -20,8 +20,7 @@ Matches of the pattern that first appeared at different steps are different save
 """
 
 import enum
-import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -30,6 +29,7 @@ import msgspec
 from ciuic.ipc.checkpoint_directory import Save, Scope, TrainingStage
 from ciuic.protocol.records import CheckpointId, Finding
 from ciuic_agent.checkpoints.source import FAILURES, Ending
+from ciuic_agent.saves.patterns import list_numbers
 from ciuic_store.parts import FileEntry, SaveKind
 
 LOOP_SAVE_SECONDS = 5.0
@@ -38,7 +38,6 @@ BACKGROUND_QUIET_SECONDS = 2.0
 """Steps say nothing about a thread that saves in the background, so its files must also rest for this long."""
 PATIENCE_SECONDS = 300.0
 """If the ranks make no further step, files that have not changed for this long are taken as they are."""
-UNKNOWN_VOLUME = -1
 
 
 class Changes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -391,11 +390,6 @@ def _find_step(views: Sequence[View], report: Save | None, name: str) -> tuple[i
     return step, step if named and lowest <= step <= highest else lowest
 
 
-def list_numbers(names: Iterable[str]) -> list[int]:
-    """Return the numbers in declared names."""
-    return [int(digits) for name in names for digits in re.findall(r"\d{1,15}", name)]
-
-
 # --- Pods that share a volume ---
 
 
@@ -412,13 +406,6 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True):
     """The files that are unchanged since this pod's previous part."""
     has_finished: bool = False
     """Whether the job may complete without this pod, which must therefore get no new files to store."""
-
-
-def list_members(volumes: Sequence[int | None], slot: int) -> tuple[int, ...]:
-    """Return the pods that are known to share a volume with a slot, including that slot."""
-    if volumes[slot] is None or UNKNOWN_VOLUME in volumes:
-        return (slot,)
-    return tuple(other for other, volume in enumerate(volumes) if volume == volumes[slot])
 
 
 def divide_files(offers: Mapping[int, Offer]) -> dict[str, tuple[int, FileEntry]]:

@@ -24,6 +24,8 @@ from msgspec.structs import replace
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import Ending
+from ciuic_agent.saves.disk import list_members
+from ciuic_agent.saves.patterns import list_numbers
 from ciuic_agent.saves.watch import completion
 from ciuic_agent.saves.watch.completion import CompleteSave, Offer, Settings, View
 from ciuic_api.wire.agent_config import AgentConfig
@@ -226,8 +228,8 @@ class Coordinator:
             return None
         if save.kind is SaveKind.FRAMEWORK and save.step is not None and save.step <= self._reported_step:
             return replace(save, kind=None, reason="it repeats an earlier stage")
-        literals = completion.list_numbers(filter(None, (config.checkpoint_pattern, config.completion_marker)))
-        named = [number for number in completion.list_numbers([save.name]) if number not in literals]
+        literals = list_numbers(filter(None, (config.checkpoint_pattern, config.completion_marker)))
+        named = [number for number in list_numbers([save.name]) if number not in literals]
         if save.step is None and len(named) == 1:
             return replace(save, step=named[0])
         return save
@@ -244,7 +246,7 @@ class Coordinator:
             logger.info("the save %s is no checkpoint, because %s", save.name or "of the script", reason)
             return True
 
-        volumes = {completion.list_members(proposal.volumes, slot) for slot in range(len(offers))}
+        volumes = {list_members(proposal.volumes, slot) for slot in range(len(offers))}
         assignments: dict[int, Assignment] = {}
         for members in volumes:
             files = completion.divide_files({slot: offers[slot] for slot in members}) if len(members) > 1 else None

@@ -19,8 +19,9 @@ from typing import NamedTuple
 
 from ciuic_agent.saves.disk import Disk, copy_file
 from ciuic_agent.saves.patterns import find_database
-from ciuic_agent.saves.watch.staging import StagingArea, identify_file
-from ciuic_agent.saves.watch.tracker import Access, Tracker
+from ciuic_agent.saves.processes import Access
+from ciuic_agent.saves.staging import StagingArea, identify_file
+from ciuic_agent.saves.watch.tracker import Tracker
 from ciuic_api.aio.logs import OnceLogger
 from ciuic_store.parts import FileEntry, FileRole, FileVersion, apply_version, read_version
 

@@ -12,18 +12,17 @@ Sizes and times only detect that a file has changed. What happens to it depends 
 The *group* is the set of files that have changed since the ranks last moved on.
 """
 
-import enum
 import math
 from collections.abc import Container, Iterable, Mapping, Sequence, Set
-from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from msgspec.structs import replace
 
+from ciuic_agent.saves.disk import has_been_appended_to
 from ciuic_agent.saves.patterns import Declarations, find_container, is_lock_file, is_within, is_within_any
+from ciuic_agent.saves.processes import Access
 from ciuic_agent.saves.watch.completion import PATIENCE_SECONDS, QUIET_SECONDS, Changes, DeclaredSave
-from ciuic_store.parts import NO_STEP, SAMPLE_BYTES, FileEntry, FileRole, FileVersion, read_sample, read_version
+from ciuic_store.parts import NO_STEP, FileEntry, FileRole, FileVersion, read_sample, read_version
 
 VOLATILE_CHANGES = 3
 VOLATILE_SECONDS = 60.0
@@ -31,14 +30,6 @@ VOLATILE_SECONDS = 60.0
 was open."""
 
 Listing = Mapping[str, FileVersion]
-
-
-class Access(enum.IntEnum):
-    """The mode in which a process has opened a file."""
-
-    APPEND = 1
-    WRITE = 2
-    UPDATE = 3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -562,19 +553,6 @@ class Tracker:
             if is_outside_steps and self.scan.now - file.opened_at > patience_seconds:
                 unstored.append(path)
         return sorted(unstored)
-
-
-def has_been_appended_to(path: str, before: FileEntry, present: FileVersion | None) -> bool:
-    """Return whether a file has only grown since `before`, as a log does.
-
-    A pointer that goes from `step-10` to `step-100` also keeps its start, but a log gains more than a few digits.
-    """
-    if not before.is_start_of(path, present):
-        return False
-    with suppress(OSError), Path(path).open("rb") as file:
-        file.seek(max(0, before.version.size_bytes - 1))
-        return not file.read(SAMPLE_BYTES).isdigit()
-    return False
 
 
 def _carry(entry: FileEntry) -> FileEntry:

@@ -19,23 +19,23 @@ from msgspec.structs import replace
 from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Save, Scope, TrainingStage, list_stage_directories
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import FAILURES, Ending
-from ciuic_agent.saves.disk import Disk, is_awaited
-from ciuic_agent.saves.evidence import continue_records, judge_tracked_file, record_files
-from ciuic_agent.saves.patterns import Declarations, find_container, is_within_any, list_ancestors
+from ciuic_agent.saves import file_policy
+from ciuic_agent.saves.disk import UNKNOWN_VOLUME, Disk, is_awaited, list_members
+from ciuic_agent.saves.file_policy import Evidence
+from ciuic_agent.saves.patterns import Declarations, find_container, is_within_any, list_ancestors, list_numbers
 from ciuic_agent.saves.periods import PeriodLog
-from ciuic_agent.saves.restore import file_policy
-from ciuic_agent.saves.restore.file_policy import Evidence
+from ciuic_agent.saves.processes import Activity, ProcessObserver
 from ciuic_agent.saves.restore.plan import RestorePlan
 from ciuic_agent.saves.restore.preparer import remove_empty_directories
 from ciuic_agent.saves.resume_files import choose_resume_files
+from ciuic_agent.saves.staging import StagingArea
 from ciuic_agent.saves.watch import completion
 from ciuic_agent.saves.watch.completion import DeclaredSave, Offer, View
 from ciuic_agent.saves.watch.coordinator import Assignment, Orders, Proposal
 from ciuic_agent.saves.watch.databases import DatabaseBackups
 from ciuic_agent.saves.watch.outputs import Outputs
 from ciuic_agent.saves.watch.parts import PartBuilder
-from ciuic_agent.saves.watch.processes import Activity, ProcessObserver
-from ciuic_agent.saves.watch.staging import StagingArea
+from ciuic_agent.saves.watch.records import continue_records, judge_tracked_file, record_files
 from ciuic_agent.saves.watch.tracker import Listing, Scan, Tracker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Directive
@@ -143,12 +143,12 @@ class Watcher:
     @property
     def members(self) -> tuple[int, ...]:
         """The pods that are known to share this pod's volume."""
-        return completion.list_members(self.orders.volumes, self.slot) if self.orders.volumes else (self.slot,)
+        return list_members(self.orders.volumes, self.slot) if self.orders.volumes else (self.slot,)
 
     @property
     def has_own_disk(self) -> bool:
         volumes = self.orders.volumes
-        return bool(volumes) and not {None, completion.UNKNOWN_VOLUME} & set(volumes) and len(self.members) == 1
+        return bool(volumes) and not {None, UNKNOWN_VOLUME} & set(volumes) and len(self.members) == 1
 
     # --- Polling ---
 
@@ -505,7 +505,7 @@ class Watcher:
             self.candidate = _Candidate(proposal, self._list_reports(), paths, files, stages, kept, digests)
             has_bytes = any(files[path].version.size_bytes for path in saved)
             has_save = save.kind is SaveKind.MIRRORED or save.may_be_torn or has_bytes
-            if len(completion.list_members(proposal.volumes, self.slot)) == 1:
+            if len(list_members(proposal.volumes, self.slot)) == 1:
                 return Offer(view=self.view, has_save=has_save)
             part = self._get_own_part()
             previous = {part.get_path(name): entry.version for name, entry in part.files.items()} if part else {}
@@ -540,7 +540,7 @@ class Watcher:
             part = self._describe_part(candidate, own)
             # Only the second save shows whether the script overwrites its files, unless a declared name has the step.
             is_unknown = self.newest is None or self.newest.kind < part.kind
-            may_repeat = is_unknown and part.script_step not in completion.list_numbers([part.name])
+            may_repeat = is_unknown and part.script_step not in list_numbers([part.name])
             overwritten = {name for name in own if may_repeat or disk.expand(name) in self.tracker.known}
             if self._staging.hold(part, overwritten):
                 candidate.part = part
@@ -636,10 +636,10 @@ class Watcher:
             token=proposal.token,
             kind=save.kind,
             name=save.name,
-            slots=completion.list_members(proposal.volumes, self.slot),
+            slots=list_members(proposal.volumes, self.slot),
             saves={disk.shorten(path): item for path, item in saves.items()},
             kept=tuple(map(disk.shorten, candidate.kept)),
-            prefers_newest=self.activity.uses_ray or completion.UNKNOWN_VOLUME in proposal.volumes,
+            prefers_newest=self.activity.uses_ray or UNKNOWN_VOLUME in proposal.volumes,
             stages=tuple(candidate.stages.values()),
             is_confirmed=save.is_confirmed,
             may_be_torn=save.may_be_torn,

@@ -43,7 +43,7 @@ from ..resume.object_state import (
     list_tensors,
     plan_changes,
 )
-from ..training_facts import read_shape
+from ..state_digest import read_shape
 from ..training_stages import CauseAndRemedy
 
 FILE_NAME = "deepseekjob_state_{rank}.pt"

@@ -50,13 +50,13 @@ from ..patching import after_fork, guarded
 from ..pending_files import pending_files
 from ..resume import seeds
 from ..training_stages import TRIAL_SUFFIX, CauseAndRemedy, NewStage, is_called_by_search
+from .directories import Directories
 from .findings import Findings
 from .loads import Loads
 from .paths import PathLike, resolve
 from .record import Record
 from .restored import RestoredCheckpoint
 from .resume import Resume
-from .saving.directories import Directories
 from .saving.exports import Exports
 from .saving.loops import LoopSaves
 from .saving.nesting import Nesting

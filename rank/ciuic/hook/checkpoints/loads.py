@@ -15,11 +15,11 @@ from ciuic.ipc.checkpoint_directory import LoadError, find_loaded_steps
 
 from .. import errors, exits
 from ..patching import guarded
+from .directories import Directories
 from .paths import PathLike, resolve
 from .record import MAX_ENTRIES, Record
 from .restored import RestoredCheckpoint
 from .resume import Resume
-from .saving.directories import Directories
 from .stages import Stages
 
 MAX_ERROR_CHARACTERS = 4096

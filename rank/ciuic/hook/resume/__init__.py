@@ -1,1 +1,4 @@
-"""Decides whether a training resumes, puts back what its framework does not, and checks the result."""
+"""Repeats the seeds of a resumed script, and finds what its training has changed in an object.
+
+Every interpreter of a script loads this package for `seeds.py`, so it imports nothing here.
+"""

@@ -12,8 +12,8 @@ import pytest
 from ciuic.ipc.checkpoint_directory import Scope, TrainingStage
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import Ending
-from ciuic_agent.saves.restore import file_policy
-from ciuic_agent.saves.watch.tracker import Access
+from ciuic_agent.saves import file_policy
+from ciuic_agent.saves.processes import Access
 from tests.support.checkpoint_files import read_tree
 from tests.support.saving_job import SavingJob, list_findings, save_state
 from tools.python_environment import ROOT

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 
 from ciuic.ipc.checkpoint_directory import Scope, TrainingStage
 from ciuic_agent.checkpoints.source import Ending
-from ciuic_agent.saves.watch.tracker import Access
+from ciuic_agent.saves.processes import Access
 from tests.support.saving_job import SavingJob, Script
 
 SAVE_STEPS = (10, 20, 30)

@@ -22,12 +22,11 @@ from ciuic_agent.peers import transfer
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves import attempt, disk
 from ciuic_agent.saves.attempt import UNREACHABLE_PODS
+from ciuic_agent.saves.processes import Access, ProcessObserver
 from ciuic_agent.saves.restore.plan import build_plan, open_stored
 from ciuic_agent.saves.watch import completion, parts
 from ciuic_agent.saves.watch.completion import Offer, View, divide_files
 from ciuic_agent.saves.watch.coordinator import SILENCE_SECONDS, Assignment
-from ciuic_agent.saves.watch.processes import ProcessObserver
-from ciuic_agent.saves.watch.tracker import Access
 from ciuic_api.wire.messages import RetentionPolicy
 from ciuic_store.backends.base import StoreUnreachableError
 from ciuic_store.backends.transfers import RangeReader

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from ...patching import get_argument, guarded, wrap
+from ..directories import Directories
 from ..paths import resolve
 from ..record import Record
-from .directories import Directories
 from .unprotected import UnprotectedSaves
 
 WEIGHTS_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth")

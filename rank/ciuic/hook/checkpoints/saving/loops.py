@@ -19,11 +19,11 @@ from typing import Any
 from ciuic.protocol.variables import DIRECTORY_ENV
 
 from ...patching import get_argument, guarded, wrap
+from ..directories import Directories
 from ..paths import is_below, resolve_parent
 from ..record import MAX_ENTRIES, Record
 from ..stages import Stages
 from ..verification import Verification
-from .directories import Directories
 from .reports import Reports
 from .resume_files import has_optimizer
 

@@ -22,12 +22,12 @@ from ciuic.protocol.records import AutomaticResume, Finding
 from ...patching import guarded
 from ...pending_files import pending_files
 from ...training_stages import IS_NOT_EXACT, CauseAndRemedy
+from ..directories import Directories
 from ..findings import Findings
 from ..paths import PathLike, resolve
 from ..record import MAX_ENTRIES, SAVE_TIMEOUT_SECONDS, Record
 from ..stages import Stages
 from ..verification import Verification
-from .directories import Directories
 from .resume_files import ResumeFiles
 
 

@@ -15,10 +15,10 @@ from pathlib import Path
 from ciuic.ipc.checkpoint_directory import UnprotectedSave
 
 from ...patching import guarded, log
+from ..directories import Directories
 from ..paths import resolve
 from ..record import Record
 from ..verification import Verification
-from .directories import Directories
 from .nesting import Nesting
 
 MAX_UNPROTECTED_SAVES = 16

@@ -9,8 +9,8 @@ from contextlib import closing
 import pytest
 
 from ciuic_agent.checkpoints.source import Ending
+from ciuic_agent.saves.processes import Access
 from ciuic_agent.saves.watch import databases
-from ciuic_agent.saves.watch.tracker import Access
 from tests.support.saving_job import SavingJob, list_findings, save_state
 
 MODES = ["DELETE", "TRUNCATE", "PERSIST", "WAL"]

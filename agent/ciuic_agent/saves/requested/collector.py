@@ -31,13 +31,13 @@ from ciuic.ipc.attempt_directory import read_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingStage
 from ciuic.ipc.save_requests import POOL_DIR, AutomaticSave, SaverState
 from ciuic.protocol.records import CheckpointId, Finding
-from ciuic_agent.automatic_saves.requests import SaveRequester, read_savers
 from ciuic_agent.automatic_saves.storage import INCOMING_DIR, RESTORED_DIR, AutomaticSaveStorage
 from ciuic_agent.ranks.ray_cluster import has_ray_node
 from ciuic_agent.saves.attempt import Attempt
+from ciuic_agent.saves.processes import ProcessObserver
+from ciuic_agent.saves.requested.requests import SaveRequester, read_savers
 from ciuic_agent.saves.restore.confinement import PathSigner
 from ciuic_agent.saves.restore.observer import limit_digests
-from ciuic_agent.saves.watch.processes import ProcessObserver
 from ciuic_agent.threads import Worker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_store.parts import CheckpointPart, FileChangedError, FileEntry, FileRole, SaveKind, list_versions

@@ -8,6 +8,7 @@ The hook sees only Python, but most files are opened by C++ or Rust. The kernel 
 for writing.
 """
 
+import enum
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,9 +31,16 @@ from ciuic.ipc.processes import ProcessRecord
 from ciuic.ipc.progress import Progress, ProgressReader, Source
 from ciuic.system import procfs
 from ciuic_agent.ranks.ray_cluster import ClusterProgress, has_ray_node
-from ciuic_agent.saves.watch.tracker import Access
 
 MAX_POD_BATCHES = 1024
+
+
+class Access(enum.IntEnum):
+    """The mode in which a process has opened a file."""
+
+    APPEND = 1
+    WRITE = 2
+    UPDATE = 3
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,7 +6,7 @@ first seven for each file, and the first that applies wins. A file to which none
 A disk that outlives the pod may have other writers, so each rule names the `Evidence` that it needs there. A time or a
 matching name is none. A pod's own disk has no other writer, so whatever has changed on it was written by the job.
 
-`preparer.py` collects the facts and carries out the decisions. `evidence.py` keeps the evidence.
+`restore/preparer.py` collects the facts and carries out the decisions. `evidence.py` keeps the evidence.
 """
 
 import enum

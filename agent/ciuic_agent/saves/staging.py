@@ -18,7 +18,7 @@ import msgspec
 
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.saves.disk import Disk, copy_file, move_file, read_record
-from ciuic_agent.saves.watch.completion import list_numbers
+from ciuic_agent.saves.patterns import list_numbers
 from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, FileVersion, LocalPart, read_version
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartSummary

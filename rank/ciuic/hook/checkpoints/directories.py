@@ -18,10 +18,10 @@ from pathlib import Path
 from ciuic.ipc.checkpoint_directory import choose_directory, list_stage_directories
 from ciuic.protocol.variables import DIRECTORY_ENV
 
-from ...patching import guarded
-from ..paths import PathLike, is_below, resolve, resolve_parent
-from ..record import MAX_ENTRIES, STAGE_TIMEOUT_SECONDS, Record
-from ..stages import Stages
+from ..patching import guarded
+from .paths import PathLike, is_below, resolve, resolve_parent
+from .record import MAX_ENTRIES, STAGE_TIMEOUT_SECONDS, Record
+from .stages import Stages
 
 MAX_WRITTEN = 256
 MAX_FILE_DIRECTORIES = 32

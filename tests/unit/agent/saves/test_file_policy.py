@@ -18,11 +18,9 @@ from ciuic_agent.saves.evidence import (
     MAX_POINTER_BYTES,
     find_evidence,
     find_unfinished_files,
-    record_files,
     settle_records,
 )
-from ciuic_agent.saves.patterns import Declarations
-from ciuic_agent.saves.restore.file_policy import (
+from ciuic_agent.saves.file_policy import (
     Action,
     Evidence,
     File,
@@ -31,7 +29,9 @@ from ciuic_agent.saves.restore.file_policy import (
     follows_deletion,
     list_expired_moves,
 )
+from ciuic_agent.saves.patterns import Declarations
 from ciuic_agent.saves.restore.preparer import Leftovers, Preparer, describe_leftovers
+from ciuic_agent.saves.watch.records import record_files
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, PinOrders, RetentionPolicy
 from ciuic_store.parts import FileRole, FileVersion, SaveKind, SaveRecord, read_version
