@@ -57,7 +57,7 @@ class ForegroundCommand:
         self._is_attached = is_attached
         self._protection = ""
         """The last line about protection."""
-        self._is_protection_final = False
+        self._is_protection_final = self._relies_on_adapter = False
         self._has_explained_end = False
         self._unresumed_attempt: int | None = None
 
@@ -130,12 +130,16 @@ class ForegroundCommand:
         runner = self._runner
         job = runner.job
         use = runner.checkpoint_use
+        if self._relies_on_adapter and use.stage and not use.adapter:  # Only a save shows what a resume would lose.
+            self._relies_on_adapter = False
+            self._say(messages.NO_LONGER_PROTECTED)
         if self._is_protection_final or job.status.state is not State.RUNNING:
             return
         self._is_protection_final = runner.trained_attempt is not None
         has_option = find_protection(job, CheckpointUse()) is not Protection.NONE or allows_all_restarts(job)
         if self._is_protection_final or (has_option and use.running_seconds >= BELIEVED_TRAINING_SECONDS):
             line = messages.describe_protection(job, use, runner.shell_effect)
+            self._relies_on_adapter = bool(use.adapter) and find_protection(job, use) is Protection.ADAPTER
         elif use.running_seconds >= UNSEEN_TRAINING_SECONDS:
             line = messages.NOT_PROTECTED_YET
         else:

@@ -42,6 +42,7 @@ OPTIONS = {
 """A wrapped command has no spec, so messages name the option that sets a field."""
 PASS_FAILURES_ON = "The script needs `set -eo pipefail`, and no `||`, `if` or `&` around the training."
 NOT_PROTECTED_YET = f"Not protected so far: no training step was seen. {RESUME_ADVICE}"
+NO_LONGER_PROTECTED = "No longer protected: after a crash or a hang, the training that runs now would not be resumed."
 
 
 def name_options(text: str) -> str:

@@ -71,6 +71,7 @@ def test_average_that_cannot_be_put_back_prevents_the_resume(tmp_path: Path) -> 
     command = ("run", "--name", "job", "--", *build_command("late-average", 1), "7")
     output = call(tmp_path, *command).stdout
     assert "LateAverage changes weights of its own" in output and "Not restarted" in output, output
+    assert ("Protected from" in output) == ("No longer protected" in output), output
     output = call(tmp_path, *command).stdout
     assert count_starts(tmp_path, 0) == 2 and "Protected" not in output, output
 
