@@ -4,9 +4,10 @@ import re
 from collections.abc import Sequence
 
 # Reports keep only the last three components of a path, so the hook's subpackages appear without `ciuic/`.
+# A pod from before an upgrade reports `hook/saves/`.
 _OWN_FILE = re.compile(
     r"(^|/)(ciuic/(adapters|hook|ipc|system)/|ciuic_agent/)"
-    r"|^(hook/(adapters|checkpoints|forks|saves|site)|adapters/megatron)/"
+    r"|^(hook/(adapters|checkpoints|forks|(requested_)?saves|resume|site)|adapters/megatron|checkpoints/saving)/"
 )
 _WRAPPER_FILE = re.compile(r"(^|ciuic/)hook/forks/(fork_point|imports)\.py")
 _MODULE_RUNNER_FILE = re.compile(r"^<frozen runpy>|(^|/)python3\.\d+/runpy\.py")

@@ -377,7 +377,7 @@ def test_the_first_own_save_after_a_restart_delays_no_automatic_save(own_seconds
 def test_a_drain_does_not_repeat_a_save_of_the_script(
     run_ranks: Callable[..., None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("ciuic.hook.checkpoints.saving.reports.Saves.has_saved_step", lambda *_: True)
+    monkeypatch.setattr("ciuic.hook.checkpoints.saving.reports.Reports.has_saved_step", lambda *_: True)
     orders = Orders(is_stopping=True, prefers_automatic=True, overhead_fraction=0.02, automatic_directory=str(tmp_path))
     run_ranks(rank := Rank(lambda _: orders))
     assert (rank.saves, rank.state.stop) == ([], StopSave.SAVED)
