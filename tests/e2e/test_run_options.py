@@ -87,7 +87,7 @@ if rank == "0":
     for name in ("state", "uploaded"):
         pathlib.Path(name).write_text(str(attempt))
     print(f"saved {attempt};", flush=True)
-time.sleep(600 * (attempt < 4))
+time.sleep(600)
 """
 
 
@@ -107,9 +107,12 @@ def test_pods_get_the_files_of_the_first_pod_without_a_checkpoint(
 
         def check_start(attempt: int) -> None:
             for rank in (0, 1):
+                job.wait_container_started(rank)
                 found = wait_for_line(job, rank, rf"attempt {attempt} rank {rank} finds (.*)").split()
                 assert found[:2] == [str(attempt - 1)] * 2 and found[2] == f"log-{rank}"
 
+        for slot in (0, 1):
+            job.wait_container_started(slot)
         wait_for_line(job, 0, "(saved 1;)")
         wait_for_line(job, 1, "(attempt 1) rank")
         deepseek("-n", governed.name, "restart", "job")

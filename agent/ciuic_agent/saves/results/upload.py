@@ -79,7 +79,7 @@ class ResultUpload:
         self._stored_names: set[str] = set()
         """The results that were on this disk. If one is absent later, the script has deleted it."""
         self._lost: Omissions | None = None
-        """What the slot's earlier pods have left out. It is None until this pod has stored an index."""
+        """The files that earlier pods of the slot left out. It is None until this pod has stored an index."""
 
     def begin(self, attempt: Attempt, directory: Path) -> None:
         """Note that the command of an attempt is about to start. This cancels an upload for the previous one."""

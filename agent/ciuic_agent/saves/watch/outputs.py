@@ -40,7 +40,7 @@ MAX_OLD_FILES = 10_000
 
 @dataclass
 class _Survey:
-    """What the command has written at or below one path."""
+    """A count of the files at or below one path, by the time at which they were written."""
 
     written: list[str] = field(default_factory=list)
     old_count: int = 0
