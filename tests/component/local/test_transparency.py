@@ -55,6 +55,8 @@ def remove_allowed_differences(outcome: Outcome, *, is_terminal: bool) -> Outcom
     environ = {name: value for name, value in outcome.environ.items() if not re.match("CIUIC_|_$", name)}
     if path := environ.pop("PYTHONPATH", "").removeprefix(str(SITE_DIR)).removeprefix(":"):
         environ["PYTHONPATH"] = path
+    if "PYTHONHASHSEED" not in os.environ:  # The run has one of its own, unless the user has set one.
+        environ.pop("PYTHONHASHSEED", None)
     # 3. Our directories.
     files = {name: data for name, data in outcome.files.items() if not name.startswith(("deepseekjob-runs", ".ciuic"))}
     # 4. The output passes through us, and then through `cat` for as long as a detached process keeps it open.
