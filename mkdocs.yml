@@ -111,6 +111,7 @@ nav:
       - design/recovery.md
       - design/checkpoints.md
       - design/scripts.md
+      - design/resumes.md
       - design/trainer.md
       - design/placement.md
       - design/local-runs.md

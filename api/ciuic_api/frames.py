@@ -7,7 +7,8 @@ from collections.abc import Sequence
 # A pod from before an upgrade reports `hook/saves/`.
 _OWN_FILE = re.compile(
     r"(^|/)(ciuic/(adapters|hook|ipc|system)/|ciuic_agent/)"
-    r"|^(hook/(adapters|checkpoints|forks|(requested_)?saves|resume|site)|adapters/megatron|checkpoints/saving)/"
+    r"|^hook/(adapters|checkpoints|forks|observations|(requested_)?saves|resume|site)/"
+    r"|^(adapters/megatron|checkpoints/saving)/"
 )
 _WRAPPER_FILE = re.compile(r"(^|ciuic/)hook/forks/(fork_point|imports)\.py")
 _MODULE_RUNNER_FILE = re.compile(r"^<frozen runpy>|(^|/)python3\.\d+/runpy\.py")

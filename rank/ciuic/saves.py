@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ciuic.hook.checkpoints import checkpoints
-from ciuic.hook.checkpoints.paths import PathLike
+from ciuic.hook.observations.paths import PathLike
 from ciuic.hook.requested_saves.save_requests import Saver, save_requests
 from ciuic.ipc.checkpoint_directory import Scope
 

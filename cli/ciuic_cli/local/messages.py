@@ -215,6 +215,9 @@ def describe_saved_work(job: Job, use: CheckpointUse, body: Json, *, has_failed_
         return f"{saved} To continue from it all the same:  {build_continuation(body, '--resume', job.name)}"
     if use.other_training:
         return f"{saved} Once the script trains as before, continue with:  {build_continuation(body)}"
+    remedy = next((finding.remedy for finding in use.findings if finding.affects_resume), "")
+    if protection is Protection.NONE and use.stage and remedy:
+        return f"{saved} The next start begins again. {remedy}"
     if protection is Protection.NONE or use.has_ignored_checkpoint:
         command = build_continuation(body, "--resume-args=OPTION")
         return f"{saved} If the program has an OPTION to resume, continue with:  {command}"

@@ -23,7 +23,9 @@ from ciuic_api.wire.messages import Collective, Stack
 INNERMOST_FRAMES = 4
 """This many innermost stack frames are searched for a wait on other ranks."""
 CALLER_FRAMES = 6
-COLLECTIVE_PATHS = ("distributed/", "deepspeed/comm/", "/comm/comm.py", "nccl", "gloo", "saves/meetings.py")
+MEETING_PATHS = ("hook/meetings.py", "saves/meetings.py")
+"""The hook waits for all ranks there. Running jobs keep their agent in an upgrade, so both places occur."""
+COLLECTIVE_PATHS = ("distributed/", "deepspeed/comm/", "/comm/comm.py", "nccl", "gloo", *MEETING_PATHS)
 MODULE_CALL_PATH = "nn/modules/module.py:"
 """These frames differ between ranks at the same location when the startup hook samples a forward pass."""
 REDUCER_PATHS = ("torch/autograd/", "nn/parallel/distributed.py:")

@@ -7,7 +7,8 @@ It runs in the user's interpreter, so it supports Python 3.9 and imports only th
 - Frameworks: `frameworks` has their names. Once a program imports one, `libraries` has the `installer` attach the
   `adapters` and those from `entry_points`, which wrap functions with `patching`.
 - Progress: `heartbeats` receives the steps. `activity` and `divergence` find hangs and NaN values.
-- Checkpoints: the package `checkpoints` receives the saves and loads, with the help of `training_stages`,
-  `training_facts`, `state_digest` and `pending_files`. The package `saves` makes a script save on request.
+- Checkpoints: the package `checkpoints` receives the saves and loads, `resume` decides and checks a resume, and
+  `observations` shares both with the agent. `requested_saves` makes a script save at a step of our choice. The ranks
+  agree through `meetings`.
 - Warm restarts: the package `forks`.
 """

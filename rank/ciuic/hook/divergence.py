@@ -25,9 +25,10 @@ from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import Fact, get_attempt_dir
 from ciuic.protocol.records import Divergence
 
-from . import exits, shell_scripts, training_stages
+from . import exits, shell_scripts
 from .checkpoints import checkpoints
 from .patching import after_fork, find_distributed, guarded, is_capturing, log
+from .resume import training_stages
 
 PAUSE_FACTOR = 500
 """The pause after a check is this multiple of its cost."""

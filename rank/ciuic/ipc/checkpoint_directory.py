@@ -157,7 +157,7 @@ class UnprotectedSave:
 
 @dataclass(frozen=True)
 class Digest:
-    """The training state of one rank at a save. Only `ciuic.hook.state_digest` interprets the text."""
+    """The training state of one rank at a save. Only `ciuic.hook.resume.state_digest` interprets the text."""
 
     rank: int
     world_size: int

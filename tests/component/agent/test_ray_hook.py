@@ -18,7 +18,7 @@ PROLOGUE = """
 import dataclasses, json, os, pathlib, types
 from unittest.mock import Mock
 from ciuic import progress
-from ciuic.hook import training_stages
+from ciuic.hook.observations import stage_files
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
 from ciuic.ipc import checkpoint_directory as records, processes
@@ -167,7 +167,7 @@ shutil.rmtree("out/global_step_4")
 stage = checkpoints.record.observations.stages[0]
 restored = dataclasses.replace(stage, checkpoint=f"{here}/out/global_step_2", step=2)
 write_instruction(here, records.Briefing("uid", (restored,)))
-training_stages.get_stages_file().unlink()
+stage_files.get_stages_file().unlink()
 checkpoints.reset()
 fit()
 """

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from safetensors.torch import load_file, save_file
 
+from ciuic.hook.meetings import Meetings
 from ciuic.hook.requested_saves import file_pool, save_requests
-from ciuic.hook.requested_saves.meetings import Meetings
 from ciuic.ipc.save_requests import Orders
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.automatic_saves.storage import AutomaticSaveStorage

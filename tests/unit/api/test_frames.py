@@ -30,7 +30,7 @@ def test_every_file_of_the_hook_is_hidden_with_a_shortened_path() -> None:
     [
         ("hook/forks/fork_point.py:240 call", False),
         ("/ciuic/packages/ciuic/hook/forks/imports.py:70 find_and_load", False),
-        ("hook/requested_saves/meetings.py:30 meet", True),
+        ("hook/requested_saves/schedule.py:30 plan", True),
     ],
 )
 def test_rank_that_is_blocked_in_own_code_shows_it(innermost: str, is_shown: bool) -> None:

@@ -28,14 +28,15 @@ from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.protocol.phases import Phase
 
 from ..checkpoints import checkpoints
-from ..data_digest import compute_data_digest
 from ..heartbeats import heartbeats
+from ..observations.findings import CauseAndRemedy
 from ..patching import after_call, before_call, get_argument, guarded, replace_argument, wrap
 from ..pending_files import pending_files
 from ..requested_saves.save_hooks import find_user_code, list_methods, list_state_hooks
 from ..requested_saves.save_requests import Saver, save_requests
-from ..training_facts import agree_on_training
-from ..training_stages import LACKS_STATE, CauseAndRemedy
+from ..resume.data_digest import compute_data_digest
+from ..resume.training_facts import agree_on_training
+from ..resume.training_stages import LACKS_STATE
 from . import deepspeed, remote_files, saving
 from .adapter import BuiltInAdapter
 from .script_state import Conventions, ScriptState

@@ -28,13 +28,14 @@ from ciuic.ipc.checkpoint_directory import Scope, mask_timestamps
 from ciuic.protocol.phases import Phase
 
 from ..checkpoints import checkpoints
-from ..data_digest import compute_data_digest, is_dataset
 from ..heartbeats import heartbeats
+from ..observations.findings import CauseAndRemedy
 from ..patching import before_call, get_argument, guarded, log, passing_errors, replace_argument, wrap
 from ..requested_saves.save_hooks import find_user_code, list_methods, list_state_hooks
 from ..requested_saves.save_requests import Saver, save_requests
-from ..training_facts import agree_on_training
-from ..training_stages import LACKS_STATE, CauseAndRemedy
+from ..resume.data_digest import compute_data_digest, is_dataset
+from ..resume.training_facts import agree_on_training
+from ..resume.training_stages import LACKS_STATE
 from . import deepspeed, pytorch, saving
 from .adapter import BuiltInAdapter
 from .lightning_state import LightningState

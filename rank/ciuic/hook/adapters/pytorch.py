@@ -18,7 +18,6 @@ from typing import Any
 
 from ciuic.ipc.checkpoint_directory import Scope
 
-from .. import state_digest, unwatched_saves
 from ..checkpoints import checkpoints
 from ..checkpoints.saving.buffers import buffered_saves
 from ..divergence import divergence
@@ -26,6 +25,7 @@ from ..heartbeats import heartbeats
 from ..patching import before_call, get_argument, guarded, is_compiling, replace_argument, wrap
 from ..pending_files import pending_files
 from ..requested_saves.file_pool import pooled_writer
+from ..resume import local_evidence, state_digest
 from . import remote_files
 from .adapter import BuiltInAdapter
 
@@ -151,7 +151,7 @@ def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     with checkpoints.saving(path, Scope.FILES, names_directory=False, content=content):
         result = original(*args, **kwargs)
     if checkpoints.directories.has_unwatched_saves:
-        unwatched_saves.note_save(path, heartbeats.step)
+        local_evidence.note_save(path, heartbeats.step)
     return result
 
 
@@ -181,7 +181,7 @@ def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     if isinstance(path, (str, os.PathLike)):
         checkpoints.report_load(path)
         if checkpoints.directories.has_unwatched_saves:
-            unwatched_saves.note_load(path, heartbeats.step)
+            local_evidence.note_load(path, heartbeats.step)
     return result
 
 

@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ..checkpoints import checkpoints
+from ..observations.findings import CauseAndRemedy
 from ..patching import guarded, log
 from ..requested_saves.save_hooks import find_user_code, list_methods
 from ..resume.mailbox import Mailbox
@@ -43,8 +44,7 @@ from ..resume.object_state import (
     list_tensors,
     plan_changes,
 )
-from ..state_digest import read_shape
-from ..training_stages import CauseAndRemedy
+from ..resume.state_digest import read_shape
 
 FILE_NAME = "deepseekjob_state_{rank}.pt"
 MIN_COPIED_FRACTION = 0.5

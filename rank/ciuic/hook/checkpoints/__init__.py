@@ -16,13 +16,11 @@ an engine. The agent then takes the save to be finished when the outermost call 
 Parts
 -----
 `checkpoints` has the calls that docs/reference/python-api.md describes, and passes each to the parts that it concerns.
-Each part is an attribute with the name of its module, which the rest of the hook uses directly. A part owns its state,
+Each part is an attribute, which the rest of the hook uses directly. A part owns its state,
 and knows only parts that come before it:
 
-- `record` exchanges observations and the briefing with the agent, and `findings` adds warnings to them.
-- `stages` knows the running stage and step, `directories` where the job writes, and `restored` the restored files.
-- `resume` decides which training this is, and whether it may resume.
-- `loads` reports loads and their errors, and `verification` compares a resume with its save.
+- `record`, `findings`, `stages` and `directories` are from the package `observations`.
+- `restored`, `resume`, `loads` and `verification` are from the package `resume`.
 - `reports` reports open and finished saves, and `nesting` hides those within another save.
 - `loops` has a plain loop's save stored where the script puts it. `saving/buffers.py` finds the files of one
   that goes through a buffer, and reports them as an adapter does.
@@ -46,24 +44,24 @@ from pathlib import Path
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, Fact, get_attempt_dir
 from ciuic.ipc.checkpoint_directory import Scope, TrainingFacts
 
+from ..observations.directories import Directories
+from ..observations.findings import CauseAndRemedy, Findings
+from ..observations.paths import PathLike, resolve
+from ..observations.record import Record
+from ..observations.stages import Stages
 from ..patching import after_fork, guarded
 from ..pending_files import pending_files
 from ..resume import seeds
-from ..training_stages import TRIAL_SUFFIX, CauseAndRemedy, NewStage, is_called_by_search
-from .directories import Directories
-from .findings import Findings
-from .loads import Loads
-from .paths import PathLike, resolve
-from .record import Record
-from .restored import RestoredCheckpoint
-from .resume import Resume
+from ..resume.decision import Resume
+from ..resume.loads import Loads
+from ..resume.restored import RestoredCheckpoint
+from ..resume.training_stages import TRIAL_SUFFIX, NewStage, is_called_by_search
+from ..resume.verification import Verification
 from .saving.exports import Exports
 from .saving.loops import LoopSaves
 from .saving.nesting import Nesting
 from .saving.reports import Reports
 from .saving.unprotected import UnprotectedSaves
-from .stages import Stages
-from .verification import Verification
 
 
 class CheckpointEvents:
@@ -172,7 +170,8 @@ class CheckpointEvents:
             new.stage = replace(new.stage, seeds=seeds.list_own_seeds())
 
         self.reports.begin_stage()
-        self.stages.begin(new, reports_saves=reports_saves, is_resumable=reports_saves and self.resume.obstacle is None)
+        is_resumable = reports_saves and self.resume.obstacle is None
+        self.stages.begin(new.stage, new.marks, reports_saves=reports_saves, is_resumable=is_resumable)
         self.verification.forget_state()
         self.findings.begin_stage()
         self.resume.begin_stage(framework, checkpoint, requested)

@@ -45,10 +45,10 @@ from ciuic.protocol.records import CheckpointId, Finding, StopSave
 from ..checkpoints import checkpoints
 from ..heartbeats import heartbeats
 from ..launcher_support import count_job_ranks, read_topology
+from ..meetings import Meetings, Tally
+from ..observations.findings import CauseAndRemedy
 from ..patching import after_fork, find_distributed, guarded, log, passing_errors
-from ..training_stages import CauseAndRemedy
 from .file_pool import pooled_writer
-from .meetings import Meetings, Tally
 from .rank_local import rank_local_saves
 from .save_hooks import find_user_code
 from .schedule import ASSUMED_BYTES_PER_SECOND, FIRST_MEETING_STEPS, Schedule

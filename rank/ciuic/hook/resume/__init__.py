@@ -1,4 +1,15 @@
-"""Repeats the seeds of a resumed script, and finds what its training has changed in an object.
+"""Decides whether a script resumes, puts back what its checkpoint lacks, and checks the result.
 
-Every interpreter of a script loads this package for `seeds.py`, so it imports nothing here.
+docs/design/resumes.md follows one resume through these modules, in this order:
+
+1. Repeat: `seeds` gives a new interpreter the random numbers of the one that saved.
+2. Recognize: `training_facts` and `data_digest` describe the model and the data. `training_stages` finds the restored
+   stage that a new one continues, and `training_changes` says how they differ.
+3. Decide: `decision` gives the stage its checkpoint, refuses it, or ends the process.
+4. Load: `restored` fetches the files, and `loads` reports what was loaded. `object_state` puts back what training has
+   changed in the script's own objects, whose values the ranks have gathered through `mailbox`.
+5. Check: `verification` compares `state_digest` and `batch_digest` with those of the save. Where no directory is
+   watched, `local_evidence` shows that a script has continued by itself.
+
+Every interpreter of a script loads this package for `seeds`, so it imports nothing here.
 """

@@ -34,7 +34,7 @@ from typing import Any, NamedTuple
 from ciuic.tensor_digest import Segment, compute_digest
 
 from .. import frameworks
-from ..state_digest import get_local_part, read_shape
+from .state_digest import get_local_part, read_shape
 
 MAX_DEPTH = 32
 MAX_INITIAL_ITEMS = 20_000

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace as replace_fields
 
-from ciuic.protocol.records import StopSave
+from ciuic.protocol.records import Finding, StopSave
 from ciuic_agent.command_state import CommandState
 from ciuic_api.reasons import Reason
 from ciuic_api.wire.messages import CheckpointUse, ScriptCheckpoint
@@ -48,6 +48,14 @@ def test_last_line_names_the_saved_step(adapter: str, saved_step: int | None, ex
     use = CheckpointUse(running_seconds=1, adapter=adapter, newest=newest)
     body = {"isNamed": False, "metadata": {"name": "tiny"}, "arguments": ["--", "python", "训练 1.py"]}
     assert describe_saved_work(build_job(), use, body).startswith(expected)
+
+
+def test_last_line_has_the_remedy_if_a_framework_cannot_be_resumed() -> None:
+    finding = Finding("Average changes weights of its own.", "Save them in on_save.", affects_resume=True)
+    newest = ScriptCheckpoint(path="/out/last", step=12)
+    use = CheckpointUse(running_seconds=1, stage=1, newest=newest, findings=(finding,))
+    line = describe_saved_work(build_job(), use, {})
+    assert line == "Step 12 is saved. The next start begins again. Save them in on_save."
 
 
 @pytest.mark.parametrize(

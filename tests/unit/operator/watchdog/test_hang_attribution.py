@@ -331,8 +331,6 @@ def test_suspect_in_the_standard_library_is_described_with_its_caller() -> None:
 
 
 def test_rank_that_does_not_finish_an_automatic_save_is_the_suspect() -> None:
-    waiting = Stack(
-        rank=0, frames=("hook/requested_saves/meetings.py:90 _wait", "hook/requested_saves/meetings.py:71 meet")
-    )
+    waiting = Stack(rank=0, frames=("ciuic/hook/meetings.py:90 _wait", "ciuic/hook/meetings.py:71 meet"))
     suspect = find_suspect([waiting, Stack(rank=1, frames=("transformers/trainer.py:3000 _save",))], {})
     assert suspect is not None and suspect.rank == 1

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 
-from ciuic.hook import batch_digest, errors, training_stages
+from ciuic.hook import errors
 from ciuic.hook.checkpoints import CheckpointEvents
+from ciuic.hook.resume import batch_digest, training_stages
 from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Scope, TrainingStage

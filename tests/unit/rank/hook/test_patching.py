@@ -9,10 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from ciuic.hook.checkpoints.restored import RestoredCheckpoint
-from ciuic.hook.checkpoints.verification import Verification
 from ciuic.hook.patching import wrap
 from ciuic.hook.requested_saves import save_requests
+from ciuic.hook.resume.restored import RestoredCheckpoint
+from ciuic.hook.resume.verification import Verification
 
 
 def build_wrapper(function: Callable[..., Any], around: Callable[..., Any]) -> Any:
@@ -61,7 +61,7 @@ def test_wrong_weights_stop_the_program() -> None:
 
 
 def test_failed_download_reaches_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ciuic.hook.checkpoints.restored.get_attempt_dir", lambda: None)
+    monkeypatch.setattr("ciuic.hook.resume.restored.get_attempt_dir", lambda: None)
     monkeypatch.setattr("ciuic.ipc.processes.ask", Mock(return_value=None))
     restored = Mock(remote_files={"/shard"})
     with pytest.raises(ConnectionError):

@@ -21,7 +21,7 @@ from ...heartbeats import heartbeats
 from ...patching import before_call, wrap
 from ...requested_saves.save_hooks import list_state_hooks
 from ...requested_saves.save_requests import Saver, save_requests
-from ...training_facts import to_model_name
+from ...resume.training_facts import to_model_name
 from ..adapter import BuiltInAdapter
 from ..pipeline_metrics import pipeline_metrics
 from .automatic_saves import estimate_bytes, isolating_ranks, plan_cache

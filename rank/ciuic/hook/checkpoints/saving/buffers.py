@@ -21,9 +21,9 @@ from typing import Any
 from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.protocol.variables import RESUME_ENV
 
+from ...observations.paths import resolve
 from ...patching import after_fork, guarded
 from .. import checkpoints
-from ..paths import resolve
 
 MAX_BUFFERS = 16
 

@@ -8,10 +8,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from ...observations.directories import Directories
+from ...observations.paths import resolve
+from ...observations.record import Record
 from ...patching import get_argument, guarded, wrap
-from ..directories import Directories
-from ..paths import resolve
-from ..record import Record
 from .unprotected import UnprotectedSaves
 
 WEIGHTS_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth")

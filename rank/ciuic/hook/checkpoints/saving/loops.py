@@ -18,12 +18,12 @@ from typing import Any
 
 from ciuic.protocol.variables import DIRECTORY_ENV
 
+from ...observations.directories import Directories
+from ...observations.paths import is_below, resolve_parent
+from ...observations.record import MAX_ENTRIES, Record
+from ...observations.stages import Stages
 from ...patching import get_argument, guarded, wrap
-from ..directories import Directories
-from ..paths import is_below, resolve_parent
-from ..record import MAX_ENTRIES, Record
-from ..stages import Stages
-from ..verification import Verification
+from ...resume.verification import Verification
 from .reports import Reports
 from .resume_files import has_optimizer
 

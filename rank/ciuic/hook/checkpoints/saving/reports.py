@@ -19,15 +19,15 @@ from ciuic.ipc.attempt_directory import Fact, get_attempt_dir
 from ciuic.ipc.checkpoint_directory import Save, Scope
 from ciuic.protocol.records import AutomaticResume, Finding
 
+from ...observations.directories import Directories
+from ...observations.findings import CauseAndRemedy, Findings
+from ...observations.paths import PathLike, resolve
+from ...observations.record import MAX_ENTRIES, SAVE_TIMEOUT_SECONDS, Record
+from ...observations.stages import Stages
 from ...patching import guarded
 from ...pending_files import pending_files
-from ...training_stages import IS_NOT_EXACT, CauseAndRemedy
-from ..directories import Directories
-from ..findings import Findings
-from ..paths import PathLike, resolve
-from ..record import MAX_ENTRIES, SAVE_TIMEOUT_SECONDS, Record
-from ..stages import Stages
-from ..verification import Verification
+from ...resume.training_stages import IS_NOT_EXACT
+from ...resume.verification import Verification
 from .resume_files import ResumeFiles
 
 

@@ -14,11 +14,11 @@ from pathlib import Path
 
 from ciuic.ipc.checkpoint_directory import UnprotectedSave
 
+from ...observations.directories import Directories
+from ...observations.paths import resolve
+from ...observations.record import Record
 from ...patching import guarded, log
-from ..directories import Directories
-from ..paths import resolve
-from ..record import Record
-from ..verification import Verification
+from ...resume.verification import Verification
 from .nesting import Nesting
 
 MAX_UNPROTECTED_SAVES = 16

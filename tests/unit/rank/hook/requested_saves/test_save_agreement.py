@@ -12,8 +12,8 @@ from unittest.mock import create_autospec
 
 import pytest
 
+from ciuic.hook.meetings import Meetings
 from ciuic.hook.requested_saves import save_requests as protocol
-from ciuic.hook.requested_saves.meetings import Meetings
 from ciuic.hook.requested_saves.rank_local import rank_local_saves
 from ciuic.hook.requested_saves.schedule import MIN_INTERVAL_SECONDS, WARMUP_SAVES, Schedule
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV, Answer, Orders, SaverState
@@ -214,7 +214,7 @@ def test_ranks_that_cannot_save_stop_together(run_ranks: Callable[..., None], mo
 def test_slow_rank_keeps_its_save_although_the_store_ends_with_the_first_pod(
     run_ranks: Callable[..., None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("ciuic.hook.requested_saves.meetings.MIN_POLL_SECONDS", 0.2)
+    monkeypatch.setattr("ciuic.hook.meetings.MIN_POLL_SECONDS", 0.2)
     monkeypatch.setenv(MIN_INTERVAL_ENV, "3600")
 
     def make_rank(name: str) -> Rank:

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from ciuic.hook import state_digest
-from ciuic.hook.state_digest import StateTracker
+from ciuic.hook.resume import state_digest
+from ciuic.hook.resume.state_digest import StateTracker
 from ciuic.ipc.checkpoint_directory import Comparison
 from ciuic.protocol.records import StateVerdict
 

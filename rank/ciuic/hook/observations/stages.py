@@ -14,9 +14,8 @@ from ciuic.ipc import ray_cluster
 from ciuic.ipc.attempt_directory import Fact, get_attempt_dir
 from ciuic.ipc.checkpoint_directory import MAX_STAGES, TrainingStage
 
-from .. import training_stages
 from ..patching import guarded
-from ..training_stages import NewStage
+from . import stage_files
 from .record import MAX_ENTRIES, STAGE_TIMEOUT_SECONDS, Record
 
 
@@ -82,15 +81,15 @@ class Stages:
         self.job_step = job_step
         self.training_thread = threading.get_ident()
 
-    def begin(self, new: NewStage, *, reports_saves: bool, is_resumable: bool) -> None:
+    def begin(self, stage: TrainingStage, marks: tuple[str, ...], *, reports_saves: bool, is_resumable: bool) -> None:
         """Report a stage as running, and wait until the agent has listed its directory."""
         self._record.update(
-            stages=(*self._record.observations.stages, new.stage)[-MAX_STAGES:],
+            stages=(*self._record.observations.stages, stage)[-MAX_STAGES:],
             stage_is_running=True,
             is_resumable=is_resumable,
             reports_saves=reports_saves,
             save=None,
-            marks=self._add_marks(*new.marks),
+            marks=self._add_marks(*marks),
         )
         self._record.wait_for_agent(STAGE_TIMEOUT_SECONDS)
         self.has_stepped = False
@@ -115,7 +114,7 @@ class Stages:
         """Mark the other restored stages whose checkpoint a save to a resolved path overwrites."""
         for restored in self._record.briefing.stages:
             if self.is_running and restored.checkpoint == path and restored.identity != self.identity:
-                training_stages.get_replaced_marker(restored).touch()
+                stage_files.get_replaced_marker(restored).touch()
 
     @guarded
     def add_mark(self, mark: str) -> None:
@@ -129,7 +128,7 @@ class Stages:
 
     def add_finished(self, stage: TrainingStage) -> None:
         """Tell the later stages of this attempt at which step a stage has finished."""
-        training_stages.add_finished_stage(replace(stage, step=max(stage.offset, self.job_step)))
+        stage_files.add_finished_stage(replace(stage, step=max(stage.offset, self.job_step)))
 
     def end(self, stage: TrainingStage) -> None:
         """Report that the running stage has finished."""

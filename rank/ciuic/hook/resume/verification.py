@@ -13,13 +13,13 @@ from functools import cached_property
 
 from ciuic.ipc.checkpoint_directory import MAX_BATCHES, MAX_DIGESTS, BatchDigest, Digest
 
-from .. import batch_digest
+from ..observations.record import Record
+from ..observations.stages import Stages
 from ..patching import find_distributed, guarded, passing_errors
-from ..state_digest import StateTracker
+from . import batch_digest
+from .decision import Resume
 from .loads import Loads
-from .record import Record
-from .resume import Resume
-from .stages import Stages
+from .state_digest import StateTracker
 
 
 class Verification:

@@ -14,13 +14,13 @@ from pathlib import Path
 from ciuic.ipc.checkpoint_directory import LoadError, find_loaded_steps
 
 from .. import errors, exits
+from ..observations.directories import Directories
+from ..observations.paths import PathLike, resolve
+from ..observations.record import MAX_ENTRIES, Record
+from ..observations.stages import Stages
 from ..patching import guarded
-from .directories import Directories
-from .paths import PathLike, resolve
-from .record import MAX_ENTRIES, Record
+from .decision import Resume
 from .restored import RestoredCheckpoint
-from .resume import Resume
-from .stages import Stages
 
 MAX_ERROR_CHARACTERS = 4096
 _LOAD_MARK = "_ciuic_is_load_error"

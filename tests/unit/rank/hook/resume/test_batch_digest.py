@@ -4,7 +4,7 @@ from collections import UserDict
 
 import pytest
 
-from ciuic.hook.batch_digest import compute_checksum
+from ciuic.hook.resume.batch_digest import compute_checksum
 from ciuic.ipc.checkpoint_directory import BatchDigest
 from ciuic_agent.saves.restore.observer import compare_batches
 

@@ -10,9 +10,9 @@ from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import get_attempt_dir
 from ciuic.protocol.variables import RESUME_ENV
 
+from ..observations.paths import PathLike, resolve
+from ..observations.record import Record
 from ..patching import passing_errors
-from .paths import PathLike, resolve
-from .record import Record
 
 FETCH_TIMEOUT_SECONDS = 6 * 3600.0
 

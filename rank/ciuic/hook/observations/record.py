@@ -13,12 +13,12 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
-from ciuic.ipc import processes
+from ciuic.ipc import processes, ray_cluster
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, get_attempt_dir, read_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Observations
 
-from ..training_stages import NO_BRIEFING, read_local_rank
-
+NO_BRIEFING = Briefing("")
+"""Stands in for the briefing of a job that has no checkpoint directory."""
 STAGE_TIMEOUT_SECONDS = 60.0
 """The agent lists a stage's directory before the stage writes to it."""
 SAVE_TIMEOUT_SECONDS = 10.0
@@ -70,3 +70,14 @@ class Record:
         """
         self.wait_for_agent(SAVE_TIMEOUT_SECONDS)
         self.wait_for_agent(SAVE_TIMEOUT_SECONDS)
+
+
+def read_local_rank() -> int | None:
+    """Return the local rank of this process, or None if it is not a worker."""
+    if ray_cluster.MEMBER_ENV in os.environ:
+        return None
+    worker = processes.read_record(get_attempt_dir(), os.getpid()).worker
+    if worker.evidence:
+        return worker.local_rank
+    text = os.environ.get("LOCAL_RANK", "")
+    return int(text) if text.isdecimal() else None

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from ciuic.hook.training_facts import agree_on_training
+from ciuic.hook.resume.training_facts import agree_on_training
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.ipc.checkpoint_directory import TrainingFacts
 

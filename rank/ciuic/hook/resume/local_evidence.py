@@ -16,8 +16,8 @@ from pathlib import Path
 from ciuic.ipc.attempt_directory import Fact, get_attempt_dir
 from ciuic.ipc.files import read_json, write_json
 
-from .patching import guarded
-from .training_stages import read_local_rank
+from ..observations.record import read_local_rank
+from ..patching import guarded
 
 MAX_FILES = 64
 

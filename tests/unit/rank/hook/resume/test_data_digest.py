@@ -7,8 +7,8 @@ import uuid
 
 import pytest
 
-from ciuic.hook import data_digest
-from ciuic.hook.data_digest import compute_data_digest
+from ciuic.hook.resume import data_digest
+from ciuic.hook.resume.data_digest import compute_data_digest
 
 torch = pytest.importorskip("torch")
 datasets = pytest.importorskip("datasets")
@@ -114,7 +114,7 @@ def test_layout_of_a_tensor_does_not_matter():
 
 def test_digest_is_the_same_in_every_process():
     code = (
-        "from ciuic.hook.data_digest import compute_data_digest as digest;"
+        "from ciuic.hook.resume.data_digest import compute_data_digest as digest;"
         "print(digest([{key: [key, n] for key in set('abcdef')} for n in set('ghijkl')]))"
     )
     outputs = {

@@ -5,13 +5,8 @@ number of *twins*: earlier stages of this attempt with the same checksum. The ag
 checkpoint, and hands them back in the `Briefing`. A stage that finds its identity there continues that stage,
 unless `training_changes` finds that it has another model or other data.
 
-Three kinds of records complete the picture:
-
-- The attempt's directory lists the stages that each rank has finished, because a command may run several programs.
-- The attempt's directory also marks each restored stage that has recurred, or whose checkpoint another stage has
-  overwritten.
-- The agent keeps marks beyond the attempt. They say that a stage has `finished`, was `repeated` by a twin, or was
-  `abandoned` for another training.
+Two kinds of records complete the picture. `stage_files` has those of this attempt. The agent keeps marks beyond the
+attempt, which say that a stage has `finished`, was `repeated` by a twin, or was `abandoned` for another training.
 
 All ranks reach the same decision without communicating, because they have the same briefing.
 """
@@ -26,20 +21,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from ciuic.ipc import checkpoint_directory as records
-from ciuic.ipc import processes, ray_cluster
-from ciuic.ipc.attempt_directory import get_attempt_dir
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingFacts, TrainingStage
-from ciuic.ipc.files import read_json, write_json
 from ciuic.protocol.records import AutomaticResume
 
+from ..observations.findings import CauseAndRemedy
+from ..observations.stage_files import get_marker, get_replaced_marker, list_finished_stages
 from . import training_changes
 from .training_changes import Author
 
-CauseAndRemedy = tuple[str, str]
-"""A cause and its remedy, both as complete sentences."""
-
-NO_BRIEFING = Briefing("")
-"""Stands in for the briefing of a job that has no checkpoint directory."""
 TRIAL_SUFFIX = " (search trial)"
 """Ends the framework name of a trial's stage, so that no other stage is taken for it."""
 _SEARCH_PACKAGES = (
@@ -103,7 +92,7 @@ class NewStage:
     ) -> None:
         """Identify the stage. The arguments are those of `checkpoints.begin_stage`, with a resolved directory."""
         self._briefing = briefing
-        self._finished = _list_finished_stages()
+        self._finished = list_finished_stages()
         self._location = None if has_generated_directory else records.mask_timestamps(directory or "")
         place = self._location
         if place and directory and briefing.project and Path(directory).is_relative_to(briefing.project):
@@ -157,7 +146,7 @@ class NewStage:
     def mark_recurred(self) -> None:
         """Tell the later stages of this attempt that the previous stage has recurred."""
         if self.previous is not None:
-            _get_marker("recurred", self.previous).touch()
+            get_marker("recurred", self.previous).touch()
 
     def find_retrained_stage(self) -> TrainingStage | None:
         """Return the finished stage whose place this new one takes, if a later stage has yet to be resumed.
@@ -169,7 +158,7 @@ class NewStage:
         if self.previous is not None or len(in_place) != 1 or in_place[0] is restored[-1]:
             return None
         stage, last = in_place[0], restored[-1]
-        if last.checkpoint is None or any(_get_marker("recurred", other).exists() for other in (stage, last)):
+        if last.checkpoint is None or any(get_marker("recurred", other).exists() for other in (stage, last)):
             return None
         return stage if f"finished/{stage.identity}" in self._briefing.marks else None
 
@@ -186,9 +175,9 @@ class NewStage:
             return None
         *earlier, last = self._briefing.stages
         earlier = [stage for stage in earlier if f"abandoned/{stage.identity}" not in marks]
-        if last.checkpoint is None or f"finished/{last.identity}" in marks or _get_marker("recurred", last).exists():
+        if last.checkpoint is None or f"finished/{last.identity}" in marks or get_marker("recurred", last).exists():
             return None
-        return last if all(_get_marker("recurred", stage).exists() for stage in earlier) else None
+        return last if all(get_marker("recurred", stage).exists() for stage in earlier) else None
 
     def return_to_directory(self) -> None:
         """Continue in the previous stage's directory, if only a timestamp or a generated name is new."""
@@ -260,45 +249,6 @@ def describe_other_training(displaced: TrainingStage, stage: TrainingStage, diff
     if stage.directory == displaced.directory:
         return f"The script now trains with other settings than the unfinished training in {displaced.directory}."
     return f"The script now trains in {stage.directory}, but the unfinished training is in {displaced.directory}."
-
-
-# --- Files ---
-
-
-def add_finished_stage(stage: TrainingStage) -> None:
-    """Tell the later stages of this rank and attempt about a finished one."""
-    write_json(get_stages_file(), [*_list_finished_stages(), stage][-records.MAX_STAGES :])
-
-
-def _list_finished_stages() -> tuple[TrainingStage, ...]:
-    return read_json(get_stages_file(), tuple[TrainingStage, ...]) or ()
-
-
-def get_stages_file() -> Path:
-    return get_attempt_dir() / f"stages-{read_local_rank() or 0}.json"
-
-
-def get_replaced_marker(stage: TrainingStage) -> Path:
-    """Return the file that exists once another stage of this attempt has saved at the path of a stage's checkpoint."""
-    return _get_marker("replaced", stage)
-
-
-def _get_marker(kind: str, stage: TrainingStage) -> Path:
-    return get_attempt_dir() / f"{kind}-{zlib.crc32(stage.identity.encode())}"
-
-
-def read_local_rank() -> int | None:
-    """Return the local rank of this process, or None if it is not a worker."""
-    if ray_cluster.MEMBER_ENV in os.environ:
-        return None
-    worker = processes.read_record(get_attempt_dir(), os.getpid()).worker
-    if worker.evidence:
-        return worker.local_rank
-    text = os.environ.get("LOCAL_RANK", "")
-    return int(text) if text.isdecimal() else None
-
-
-# --- Call stacks ---
 
 
 def is_called_by_search() -> bool:

@@ -25,13 +25,13 @@ from typing import NoReturn
 from ciuic.ipc.checkpoint_directory import TrainingStage
 from ciuic.protocol.records import Finding
 
+from ..observations.findings import CauseAndRemedy, Findings
+from ..observations.paths import is_below, resolve
+from ..observations.record import Record
+from ..observations.stages import Stages
 from ..patching import guarded, log
-from ..training_changes import Author
-from ..training_stages import CauseAndRemedy, NewStage, describe_other_training
-from .findings import Findings
-from .paths import is_below, resolve
-from .record import Record
-from .stages import Stages
+from .training_changes import Author
+from .training_stages import NewStage, describe_other_training
 
 MAX_LEARNING_RATES = 8
 

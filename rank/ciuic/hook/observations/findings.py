@@ -5,8 +5,10 @@ from __future__ import annotations
 from ciuic.protocol.records import Finding
 
 from ..patching import guarded
-from ..training_stages import CauseAndRemedy
 from .record import MAX_ENTRIES, Record
+
+CauseAndRemedy = tuple[str, str]
+"""A cause and its remedy, both as complete sentences."""
 
 
 class Findings:

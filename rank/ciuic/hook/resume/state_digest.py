@@ -35,7 +35,7 @@ from ciuic.ipc.checkpoint_directory import Comparison
 from ciuic.protocol.records import StateVerdict
 from ciuic.tensor_digest import Segment, compute_digest
 
-from .patching import is_capturing
+from ..patching import is_capturing
 
 MAX_OPTIMIZERS = 8
 MAX_TENSORS = 1024

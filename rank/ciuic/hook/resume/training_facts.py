@@ -19,8 +19,8 @@ from ciuic.ipc.attempt_directory import ATTEMPT_DIR
 from ciuic.ipc.checkpoint_directory import TrainingFacts
 from ciuic.ipc.rank_env import ATTEMPT
 
-from .patching import find_distributed, guarded
-from .requested_saves.meetings import Meetings, Tally
+from ..meetings import Meetings, Tally
+from ..patching import find_distributed, guarded
 from .state_digest import read_shape
 
 MEETING_TIMEOUT_SECONDS = 300.0
