@@ -65,6 +65,28 @@ def test_fastest_working_expert_implementation_is_chosen(context: ForkServerCont
     assert call(context, choose_implementations) == ["grouped_mm", "eager"]
 
 
+def choose_with_faulty_kernel() -> str | None:
+    """Return the expert implementation if grouped_mm gives a gradient to experts without tokens."""
+    import torch
+    from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
+
+    from ciuic_trainer.model.build import build_transformers_config, choose_expert_implementation
+
+    run_experts = ALL_EXPERTS_FUNCTIONS["grouped_mm"]
+
+    def run_faulty_experts(experts: Any, *arguments: Any) -> Any:
+        experts.down_proj.register_hook(lambda gradient: gradient.masked_fill(gradient == 0, 1))
+        return run_experts(experts, *arguments)
+
+    ALL_EXPERTS_FUNCTIONS["grouped_mm"] = run_faulty_experts
+    config = build_transformers_config(Model.model_validate({"preset": "Tiny"}), 64)
+    return choose_expert_implementation(config, torch.device("cpu"), torch.bfloat16)
+
+
+def test_expert_without_tokens_must_get_no_gradient(context: ForkServerContext) -> None:
+    assert call(context, choose_with_faulty_kernel) == "eager"
+
+
 def choose_for_device(kind: str, capability: tuple[int, int], precision: str) -> tuple[str, str]:
     """Return the precision and warnings for a fake device."""
     import torch

@@ -127,33 +127,43 @@ def test_special_attention_keeps_the_dense_mask(
     assert call(context, compare_gradients, config, "per-document") == reason
 
 
-def count_attention_shapes(samples: int) -> int:
-    """Return the number of distinct shapes in 200 micro-batches, whose median document has 500 of 4,096 tokens."""
+def locate_documents() -> tuple[list[int], int, tuple[int, ...]]:
     import numpy as np
     import torch
 
     from ciuic_trainer.data.batch import Batch
 
-    generator = np.random.default_rng(0)
-    shapes = set()
-    for _ in range(200):
-        ends = (1 + generator.lognormal(6.2, 0.8, (samples, 64)).astype(int)).cumsum(axis=1)
-        tokens = np.array([np.where(np.isin(np.arange(1, 4098), row), END, 1) for row in ends])
-        documents = Batch.from_samples(tokens, flagged=False, end_token=END).move(torch.clone).documents
-        assert documents is not None
-        lengths = documents.cu_seq_lens_q.diff().tolist()
-        expected = [length for row in ends for length in np.diff([0, *row[row < 4096], 4096])]
-        assert lengths == expected + [0] * (len(lengths) - len(expected))
-        assert list(documents.document_lengths) == expected
-        assert max(expected) <= documents.max_length_q <= 4096
-        shapes.add((len(lengths), documents.max_length_q))
-    return len(shapes)
+    tokens = np.array([[1, END, 1, 1, 1, END, 1], [END, 1, 1, 1, 1, 1, 1]])
+    documents = Batch.from_samples(tokens, flagged=False, end_token=END).move(torch.clone).documents
+    assert documents is not None
+    return documents.cu_seq_lens_q.tolist(), documents.max_length_q, documents.document_lengths
 
 
-@pytest.mark.parametrize("samples", [1, 4])
-def test_attention_gets_exact_documents_in_few_shapes(context: ForkServerContext, samples: int) -> None:
-    """cuDNN builds an execution plan for each shape."""
-    assert call(context, count_attention_shapes, samples) <= 8
+def test_attention_gets_the_exact_documents(context: ForkServerContext) -> None:
+    assert call(context, locate_documents) == ([0, 2, 6, 7, 12], 5, (2, 4, 1, 5))
+
+
+def choose_backends() -> list[str]:
+    """Return the backend that PyTorch picks on a GPU that suits cuDNN, before and after attention is switched."""
+    import torch
+    from torch.nn.attention import SDPBackend, varlen
+
+    from ciuic_trainer.kernels.varlen_attention import enable_varlen_attention
+    from ciuic_trainer.model.build import build_model, build_transformers_config
+    from ciuic_trainer.model.document_mask import isolate_documents
+
+    kernels: Any = varlen
+    kernels._cudnn_rejection_reasons = lambda *_: []
+    choose = partial(kernels._select_backend, *[torch.empty(0)] * 5, 1, [-1, 0])
+    before = choose()
+    model = build_model(build_transformers_config(Model(), 64))
+    isolate_documents(model, END)
+    enable_varlen_attention(as_engine(model), use_kernel=False)
+    return [SDPBackend(backend).name for backend in (before, choose())]
+
+
+def test_attention_for_each_document_does_not_use_cudnn(context: ForkServerContext) -> None:
+    assert call(context, choose_backends) == ["CUDNN_ATTENTION", "FLASH_ATTENTION"]
 
 
 def call_real_kernel() -> list[int]:

@@ -10,9 +10,6 @@ import torch
 from .dataset import DOCUMENT_START, NO_LOSS, TOKEN_MASK
 
 IGNORED_LABEL = -100
-MIN_DOCUMENTS = 8
-MIN_DOCUMENT_TOKENS = 512
-"""Smaller shapes of variable-length attention are rounded up to these."""
 MAX_SELECTED_FRACTION = 0.9
 """If more tokens than this have a label, selecting them for the output head gains too little."""
 
@@ -29,33 +26,21 @@ def compute_position_ids(tokens: torch.Tensor, end_token: int) -> torch.Tensor:
 
 
 class Documents(NamedTuple):
-    """Locates the documents of a flattened batch for variable-length attention, under the names that transformers uses.
-
-    cuDNN builds and keeps an execution plan for each pair of document count and longest length, so both are rounded up
-    to a power of two. One fixed pair would need the worst case of both, for which the kernel launches mostly idle
-    blocks.
-    """
+    """Locates the documents of a flattened batch for variable-length attention, under transformers' names."""
 
     cu_seq_lens_q: torch.Tensor
-    """The int32 offset of each document, followed by the token count. The added documents are empty and come last."""
+    """The int32 offset of each document, followed by the token count."""
     max_length_q: int
-    """An upper bound for the length of a document."""
     document_lengths: tuple[int, ...]
-    """The exact lengths, for attention that makes one call for each document. transformers only passes them on."""
+    """Attention that makes one call for each document needs these on the host. transformers only passes them on."""
 
     @classmethod
     def from_positions(cls, position_ids: torch.Tensor) -> Self:
         """Find the documents, given position IDs of shape (samples, length) in host memory."""
         starts = (position_ids.flatten() == 0).nonzero().flatten()
-        offsets = torch.full((_round_up(len(starts), MIN_DOCUMENTS) + 1,), position_ids.numel(), dtype=torch.int32)
-        offsets[: len(starts)] = starts
-        lengths = tuple(offsets.diff()[: len(starts)].tolist())
-        longest = _round_up(max(lengths), MIN_DOCUMENT_TOKENS)
-        return cls(offsets, min(longest, position_ids.shape[1]), lengths)
-
-
-def _round_up(number: int, minimum: int) -> int:
-    return max(minimum, 1 << (number - 1).bit_length())
+        offsets = torch.cat((starts, torch.tensor([position_ids.numel()]))).int()
+        lengths = tuple(offsets.diff().tolist())
+        return cls(offsets, max(lengths), lengths)
 
 
 def _find_padding(samples: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:

@@ -1,6 +1,6 @@
 """Runs attention separately for each packed document.
 
-PyTorch's variable-length kernel (FlashAttention or cuDNN) does that in one call. Without it, each document gets one
+PyTorch's variable-length kernel (FlashAttention) does that in one call. Without it, each document gets one
 call of ordinary causal attention. A dense document mask would need memory and time that grow with the square of the
 sequence length, and it rules out FlashAttention.
 """
@@ -28,7 +28,7 @@ _LAYER_TYPES = frozenset({"full_attention", "sliding_attention"})
 _UNSUPPORTED_OPTIONS = ("softcap", "s_aux", "position_bias")
 _ATTENTION_DROPOUT = re.compile(r"att(n|ention)_.*drop")
 _PROBE_DOCUMENTS = ((1, 70, 25), (90, 6), (33, 63))
-"""The document lengths in each sample of the test batch. Both their count and the longest length get rounded up."""
+"""The document lengths in each sample of the test batch."""
 _PROBE_WINDOW = 9
 _TOLERANCE = 0.03
 """The allowed relative error. Rounding to bf16 gives less than 0.01, and a wrong mask gives more than 0.1."""
@@ -60,6 +60,9 @@ def enable_varlen_attention(engine: Engine, *, use_kernel: bool) -> str | None:
     kernel_problem = None
     try:
         layouts = _record_layouts(engine)
+        # PyTorch prefers cuDNN from Hopper on. Its backward pass takes memory as if every document were as long as the
+        # longest, which can be tens of GiB, and it builds a plan for each new shape.
+        torch.backends.cuda.enable_cudnn_sdp(False)
         try:
             _register_checked(layouts, engine.device, use_kernel=use_kernel)
         except UnavailableError as error:
@@ -155,7 +158,7 @@ def _attend(
     query: torch.Tensor,
     key: torch.Tensor,
     value: torch.Tensor,
-    _mask: None,
+    attention_mask: None,  # Some models pass it by name.
     *,
     use_kernel: bool,
     **options: Any,
@@ -204,14 +207,15 @@ def _require_plain_attention(model: Any, config: Any) -> None:
 def _record_layouts(engine: Engine) -> list[_Layout]:
     """Run the model once, and return the distinct arguments with which it calls the attention function."""
     layouts: list[_Layout] = []
+    windows: dict[torch.nn.Module, bool] = {}  # Some models run a layer several times.
     problems: list[str] = []  # An exception in the middle of a forward pass would leave ZeRO in an inconsistent state.
 
-    def record(_module: Any, query: Any, key: Any, value: Any, mask: Any, **options: Any) -> tuple[torch.Tensor, None]:
+    def record(module: Any, query: Any, key: Any, value: Any, attention_mask: Any, **options: Any) -> tuple[Any, None]:
         samples, heads, length, key_size = query.shape
         problems.extend(f"the model uses {name}" for name in _UNSUPPORTED_OPTIONS if options.get(name) is not None)
-        if mask is not None or not options.keys() >= set(Documents._fields):
+        if attention_mask is not None or not options.keys() >= set(Documents._fields):
             problems.append("the model builds its own attention mask")
-        has_window = options.get("sliding_window") is not None
+        has_window = windows[module] = options.get("sliding_window") is not None
         layouts.append(
             _Layout(heads, key.shape[1], key_size, value.shape[3], query.dtype, options.get("scaling"), has_window)
         )
@@ -222,12 +226,18 @@ def _record_layouts(engine: Engine) -> list[_Layout]:
     engine.eval()
     engine(input_ids=torch.ones(1, 4, dtype=torch.int64, device=engine.device), use_cache=False)
     engine.train()
-    config = engine.model_config.get_text_config()
-    if getattr(config, "sliding_window", None) and not getattr(config, "layer_types", None):
-        problems.extend("the model applies its sliding window by a mask" for layout in layouts if not layout.has_window)
+    if sum(windows.values()) != _count_sliding_layers(engine.model_config.get_text_config(), len(windows)):
+        problems.append("the model applies its sliding window by a mask")
     if problems or not layouts:
         raise UnavailableError(next(iter(problems), "the model has its own attention function"))
     return list(dict.fromkeys(layouts))
+
+
+def _count_sliding_layers(config: Any, layers: int) -> int:
+    """Return how many of a model's attention layers have a sliding window, according to its configuration."""
+    if layer_types := getattr(config, "layer_types", None):
+        return list(layer_types).count("sliding_attention")
+    return layers if getattr(config, "sliding_window", None) else 0
 
 
 def _check_kernel(layout: _Layout, device: torch.device, *, use_kernel: bool) -> None:

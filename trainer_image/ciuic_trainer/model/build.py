@@ -134,26 +134,32 @@ def model_class(config: Any) -> Any:
 
 
 def choose_expert_implementation(config: Any, device: torch.device, dtype: torch.dtype) -> str | None:
-    """Return the fastest MoE expert implementation that passes a forward and backward test with two full-size experts.
+    """Return the fastest MoE expert implementation that passes a forward and backward test with full-size experts.
 
-    Returns None if the model has no experts or no selectable implementation.
+    One expert gets no token, because some builds of grouped_mm leave its gradient uninitialized. Returns None if the
+    model has no experts or no selectable implementation.
     """
     if not model_class(config)._can_set_experts_implementation():
         return None
     inner = getattr(config, "moe_intermediate_size", None) or getattr(config, "intermediate_size", config.hidden_size)
-    probe_config = DeepseekV3Config(hidden_size=config.hidden_size, moe_intermediate_size=inner, n_routed_experts=2)
+    probe_config = DeepseekV3Config(hidden_size=config.hidden_size, moe_intermediate_size=inner, n_routed_experts=3)
     failures = []
     for implementation in EXPERT_IMPLEMENTATIONS:
         probe_config._experts_implementation = implementation
         experts = DeepseekV3Experts(probe_config).to(device, dtype)
         for weight in experts.parameters():
-            torch.nn.init.ones_(weight)
+            torch.nn.init.constant_(weight, 1 / weight.shape[-1])  # Larger weights would overflow in fp16.
         hidden = torch.ones(4, config.hidden_size, device=device, dtype=dtype, requires_grad=True)
-        expert_indices = torch.tensor([[0, 1], [1, 0], [0, 1], [1, 0]], device=device)
+        expert_indices = torch.tensor([[0, 2], [2, 0], [0, 2], [2, 0]], device=device)
+        for weight in experts.parameters():  # The gradients are likely to reuse this memory, so it must not be zero.
+            torch.ones_like(weight)
         try:
             experts(hidden, expert_indices, torch.ones(4, 2, device=device, dtype=dtype)).sum().backward()
         except (RuntimeError, NotImplementedError) as error:
             failures.append(f"{implementation}: {error}")
+            continue
+        if any(weight.grad is not None and weight.grad[1].any() for weight in experts.parameters()):
+            failures.append(f"{implementation}: an expert without tokens has a gradient")
             continue
         return implementation
     raise RuntimeError(f"no MoE expert implementation works on {device}: {'; '.join(failures)}")
