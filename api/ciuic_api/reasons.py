@@ -129,6 +129,14 @@ class Reason(enum.StrEnum):
     QUEUED = Entry(
         "Queued", Severity.INFO, Text("The job is waiting for Kueue to admit it.", "任务正在排队，等待 Kueue 准入。")
     )
+    WAITING_FOR_JOB = Entry(
+        "WaitingForJob",
+        Severity.INFO,
+        Text(
+            "The job is waiting for another job, whose results it reads.",
+            "任务需要读取另一个任务的结果，正在等待其完成。",
+        ),
+    )
     CREATING_PODS = Entry("CreatingPods", Severity.INFO, Text("Rank pods are being created.", "正在创建训练 Pod。"))
     WAITING_FOR_PODS = Entry(
         "WaitingForPods",
@@ -372,6 +380,17 @@ class Reason(enum.StrEnum):
         Text("The run belongs to another job.", "该 run 属于另一个任务。"),
         remedy=_ANOTHER_RUN,
         command="kubectl get dsj --all-namespaces",
+        blocks=True,
+    )
+    EARLIER_JOB_BLOCKED = Entry(
+        "EarlierJobBlocked",
+        Severity.CRITICAL,
+        Text(
+            "The job whose results this one reads has failed, has no results, or waits for this one.",
+            "本任务要读取另一个任务的结果，但该任务已失败、没有结果，或正在等待本任务。",
+        ),
+        remedy=Text("Correct that job. This one starts after it.", "请修正该任务。它完成后，本任务会自动开始。"),
+        command="kubectl {n} get dsj",
         blocks=True,
     )
 

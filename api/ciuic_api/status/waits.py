@@ -40,6 +40,8 @@ class WaitKind(enum.StrEnum):
         return member
 
     QUEUE = "Queue", "its turn in a queue", None, Escalation.NONE
+    JOB = "Job", "the job whose results it reads", None, Escalation.NONE
+    NEW_JOB = "NewJob", "the creation of the job whose results it reads", None, Escalation.NONE
     RESUMPTION = "Resumption", "a user to resume it", None, Escalation.NONE
     INTERVENTION = "Intervention", "a problem to be corrected", 0, Escalation.ALERTED
     ADMISSION = "Admission", "its Workload or PodGroup", 300, Escalation.WARN
@@ -67,7 +69,8 @@ class Wait(Schema):
     since: str
     """When this wait began, in RFC 3339 format."""
     deadline: str | None = None
-    """When the operator escalates the wait and sends an alert, in RFC 3339 format. Absent for Queue and Resumption."""
+    """When the operator escalates the wait and sends an alert, in RFC 3339 format. Absent for Queue, Job, NewJob
+    and Resumption."""
 
 
 class StopCause(enum.StrEnum):

@@ -225,6 +225,8 @@ def _check_restartable(cluster: Cluster, job: JobSummary, *, needs_ranks: bool) 
         raise ClientError(f"{name} has finished ({job.state}); there is nothing to restart")
     if job.reason in (Reason.QUEUED, Reason.REQUEUING):
         raise ClientError(f"{name} is waiting for its scheduler ({job.reason}); its ranks start when it is admitted")
+    if job.reason in (Reason.WAITING_FOR_JOB, Reason.EARLIER_JOB_BLOCKED):
+        raise ClientError(f"{name} has not started, because it waits for another job; see its status")
     if job.reason == Reason.UPDATING:
         raise ClientError(f"{name} is being updated, which restarts its ranks")
     if job.state in (State.SUSPENDING, State.SUSPENDED, State.FAILED):

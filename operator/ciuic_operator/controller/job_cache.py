@@ -30,6 +30,7 @@ from ciuic_api.status.job import State, flatten_fields
 from ciuic_operator.connections.errors import KubeError, NotFound
 from ciuic_operator.connections.kube.client import ALL_NAMESPACES, JobKey
 from ciuic_operator.connections.kube.objects import PodRecord
+from ciuic_operator.model.addresses import Producer
 from ciuic_operator.model.finished_job import FinishedJob
 from ciuic_operator.model.world import Job
 
@@ -104,6 +105,11 @@ class JobCache:
         """Return the jobs that have not been retired."""
         return [parsed.job for parsed in self._by_uid.values()]
 
+    def list_producers(self, namespace: str) -> tuple[Producer, ...]:
+        """Return the jobs of a namespace that leave results, including the retired ones."""
+        jobs: list[Job | FinishedJob] = [*self.list_jobs(), *self.finished.values()]
+        return tuple(job.producer for job in jobs if job.namespace == namespace and job.producer is not None)
+
     def record_watched(self, uid: str, version: int) -> None:
         """Record that kopf's watch has delivered this resourceVersion of a job."""
         self._watched_versions[uid] = max(version, self._watched_versions.get(uid, 0))
@@ -145,6 +151,7 @@ class JobCache:
             state=State(job.status.state or State.COMPLETE),
             reason=job.status.reason or "",
             run=locate_run(job) if job.status.attempt > 0 else None,
+            producer=job.producer,
         )
 
     def restore(self, uid: str, body: Mapping[str, Any], accepted: AcceptedSpec) -> None:

@@ -4,6 +4,8 @@ from dataclasses import dataclass
 
 from ciuic_api.status.job import State
 
+from .addresses import Producer
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FinishedJob:
@@ -15,3 +17,4 @@ class FinishedJob:
     reason: str
     run: tuple[str, str, str] | None
     """The location of the checkpoint run that the job holds until it is deleted."""
+    producer: Producer | None = None

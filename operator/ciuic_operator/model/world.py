@@ -9,7 +9,7 @@ from operator import attrgetter
 from ciuic.protocol.phases import Phase
 from ciuic.protocol.records import ShellEffect
 from ciuic_api.capabilities import Capabilities
-from ciuic_api.names import QUOTA_EXCEEDED_TEXT, SPARE
+from ciuic_api.names import QUOTA_EXCEEDED_TEXT, SPARE, default_run
 from ciuic_api.reasons import Reason
 from ciuic_api.restart_request import RestartOptions
 from ciuic_api.schedulers import select_schedulers
@@ -29,6 +29,8 @@ from ciuic_api.wire.messages import (
     Tier,
 )
 
+from . import addresses
+from .addresses import Producer
 from .node_signals import Signal
 from .phase_timeouts import compute_timeout_seconds
 
@@ -189,6 +191,36 @@ class Job:
     @cached_property
     def capabilities(self) -> Capabilities:
         return self.spec.capabilities
+
+    @property
+    def results_location(self) -> str | None:
+        """Return the directory that gets the job's export or its script's results, if it can have any."""
+        return addresses.locate_results(self.spec, default_run(self.namespace, self.name))
+
+    @cached_property
+    def input_addresses(self) -> tuple[str, ...]:
+        """Return the addresses that the job reads and that another job could write."""
+        return tuple(filter(None, map(self._normalize, addresses.list_inputs(self.spec))))
+
+    @cached_property
+    def producer(self) -> Producer | None:
+        """Return the job as those that read its results see it, or None if no job can read any."""
+        address = self._normalize(self.results_location or "")
+        if address is None:
+            return None
+        return Producer(
+            name=self.name,
+            uid=self.uid,
+            created_at=self.created_at,
+            address=address,
+            awaited=() if self.status.attempt else self.input_addresses,
+            state=self.status.state,
+            deleting=self.deleting,
+            has_published=self.status.results_uri is not None,
+        )
+
+    def _normalize(self, location: str) -> str | None:
+        return addresses.normalize(location, {} if self.pod_error else self.spec.pod_template or {})
 
     @property
     def is_restart_requested(self) -> bool:
@@ -476,6 +508,8 @@ class World:
     """True if the other job that owns the checkpoint run still exists in this cluster. None if this was not checked."""
     run_holder: str | None = None
     """The name of another job in the namespace that was granted the checkpoint run before this job could claim it."""
+    producers: tuple[Producer, ...] | None = None
+    """The jobs of the namespace that leave results. They are listed only for a new job that could read some."""
     foreign_pods: tuple[str, ...] = ()
     """These pods have another owner but conflict with this job, usually because a deleted job had the same name."""
     free_nodes: Mapping[str, Node] = field(default_factory=dict)

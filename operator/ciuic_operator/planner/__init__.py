@@ -53,6 +53,7 @@ from .lifecycle import (
     backoff,
     capacity,
     completion,
+    earlier_jobs,
     last_upload,
     release,
     running,
@@ -74,6 +75,8 @@ class JobPhase(enum.Enum):
     FINISHED = enum.auto()
     SUSPENDED = enum.auto()
     """The spec requests suspension. Pods may still be shutting down."""
+    WAITING = enum.auto()
+    """The job has not started, and reads the results of another job that has not completed."""
     QUEUED = enum.auto()
     """A scheduler has not admitted the job, or no longer does. Pods may still be shutting down."""
     RESUMING = enum.auto()
@@ -89,6 +92,7 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.DELETING: (completion.handle_deletion,),
     JobPhase.FINISHED: (suspension.retry_failed_job, completion.clean_up_finished_job),
     JobPhase.SUSPENDED: (suspension.suspend_job,),
+    JobPhase.WAITING: (earlier_jobs.wait_for_earlier_jobs,),
     JobPhase.QUEUED: (admission.wait_for_admission,),
     JobPhase.RESUMING: (suspension.apply_update, suspension.resume_backoff, suspension.resume_job),
     JobPhase.PREPARING: (
@@ -182,6 +186,8 @@ def determine_phase(world: World) -> JobPhase:
         return JobPhase.ACTIVE
     if job.spec.run_policy.suspend:
         return JobPhase.SUSPENDED
+    if earlier_jobs.find_input_wait(world) is not None:
+        return JobPhase.WAITING
     if admission.needs_admission(world):
         return JobPhase.QUEUED
     if job.status.state in (State.SUSPENDING, State.SUSPENDED) and job.status.success is None:

@@ -34,6 +34,7 @@ from ciuic_operator.planner.stop import UPLOAD_LIMIT_SECONDS, StopResult, assess
 from ciuic_operator.pods.sizing import termination_grace_seconds
 
 from .backoff import waits_without_quota
+from .earlier_jobs import find_input_wait
 from .last_upload import is_completing
 from .suspension import must_defer_change, release_pods
 from .validation import find_spec_error
@@ -267,6 +268,8 @@ def _needs_group(world: World, scheduler: AnyScheduler) -> bool:
     job = world.job
     is_requested = scheduler in job.schedulers and not job.spec.run_policy.suspend
     if not is_requested or waits_without_quota(world) or find_spec_error(world) or find_api_error(world):
+        return False
+    if find_input_wait(world) is not None:
         return False
     return all(is_admitted(world, earlier) for earlier in job.schedulers[: job.schedulers.index(scheduler)])
 

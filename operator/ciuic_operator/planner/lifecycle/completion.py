@@ -5,13 +5,11 @@ from dataclasses import replace
 
 from ciuic.protocol.units import format_bytes
 from ciuic_api.launchers import LaunchMode
-from ciuic_api.names import default_run
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.job import CleanPodPolicy
 from ciuic_api.status.job import State, Success
 from ciuic_api.status.waits import StopCause, WaitKind
-from ciuic_api.training.spec import EXPORT_DIRECTORY
 from ciuic_operator.model.plan import (
     Action,
     DeleteJob,
@@ -211,18 +209,9 @@ def _locate_results(world: World) -> str | None:
 
     Pipelines read it with their own keys, so it follows from the spec. A pod only says whether it has published files.
     """
-    job = world.job
-    export = job.spec.training.get_export() if job.spec.training is not None else None
-    if export is not None and export.path is not None:
-        return f"{export.path.rstrip('/')}/"
-    checkpoint = job.spec.checkpoint
-    if checkpoint is None or checkpoint.path is None:
-        return None
-    run_uri = f"{checkpoint.path.rstrip('/')}/{checkpoint.run or default_run(job.namespace, job.name)}"
-    if export is not None:
-        return f"{run_uri}/{EXPORT_DIRECTORY}/"
     publication = last_upload.get_publication(world)
-    return f"{run_uri}/results/" if publication is not None and publication.uri else None
+    has_results = world.job.spec.training is not None or (publication is not None and publication.uri)
+    return world.job.results_location if has_results else None
 
 
 def _describe_results(world: World, uri: str | None) -> str:

@@ -77,6 +77,7 @@ def needs_built_in_trainer(case: Case) -> bool:
     has_stopping_pod = any(not item.active for item in observed.pods) or len(observed.pods) < observed.job.nodes
     return (
         observed.job.spec.elastic is not None
+        or (observed.producers is not None and observed.job.spec.training is not None)  # It has the input.
         or bool(observed.schedulers)  # The groups in the cases were built from the trainer's spec.
         or (observed.job.status.ranks_started and has_stopping_pod)  # Script ranks do not stop together.
         or any(rank.phase is not Phase.STEP for rank in observed.ranks if rank.exit_code in (None, 0))

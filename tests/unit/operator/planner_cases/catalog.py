@@ -5,6 +5,7 @@ from tests.unit.operator.planner_cases import (
     capacity,
     completion,
     divergence,
+    earlier_jobs,
     launchers,
     projects,
     recovery,
@@ -17,6 +18,7 @@ from tests.unit.operator.planner_cases import (
 CASES = (
     *startup.CASES,
     *admission.CASES,
+    *earlier_jobs.CASES,
     *launchers.CASES,
     *projects.CASES,
     *running.CASES,
