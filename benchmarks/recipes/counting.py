@@ -58,8 +58,8 @@ class _Roofline(TorchDispatchMode):
         return result
 
     def _count_flops(self, name: str, args: Any) -> float:
-        if name in ("mm", "addmm", "bmm", "_grouped_mm"):
-            left, right = args[1:3] if name == "addmm" else args[:2]
+        if name in ("mm", "addmm", "addmm_", "bmm", "_grouped_mm"):
+            left, right = args[1:3] if name.startswith("addmm") else args[:2]
             return float(2 * left.numel() * right.shape[-1])
         if name == "gemm_4bit":
             return float(2 * args[0].numel() * args[2][0])

@@ -35,6 +35,7 @@ SKIPPED_FUNCTIONS = (
     "ciuic_trainer.trainer.require_room",
     "ciuic_trainer.engine_builder.verify_dtypes",
     "ciuic_trainer.trainer.compute_frozen_digest",
+    "ciuic_trainer.model.build._has_gradient",
     "ciuic_trainer.kernels.selection.require_close",
     "ciuic_trainer.kernels.chunked_loss.require_close",
     "ciuic_trainer.kernels.varlen_attention._check_kernel",

@@ -23,6 +23,7 @@ from ciuic_trainer.data.packing import Packer, StepLayout
 from ciuic_trainer.data.sampler import SampleOrder
 from ciuic_trainer.engine.adapter import Engine
 from ciuic_trainer.engine.device import Device
+from ciuic_trainer.kernels.chunked_loss import announce_loss_factor
 from ciuic_trainer.metrics.compute_timer import ComputeTimer
 from ciuic_trainer.model.build import compute_loss_sum
 from ciuic_trainer.model.moe_balance import ExpertBalance, ExpertLoad
@@ -129,6 +130,7 @@ class Stepper:
         balance_weight = labels / layout.tokens
         # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
         scale = self._build_scalar(self.env.world_size) / labels
+        announce_loss_factor(self.engine, scale)
         micro_losses = torch.zeros(len(batches), device=self.device.torch)
         parts = layout.list_micro_batches(self.env.rank)
         for micro_step, batch in enumerate(batches):

@@ -10,7 +10,7 @@ import pytest
 from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.model import Model
 from tests.component.train.jobs import SHORT_RUN, training
-from tests.component.train.patches import as_engine, with_logits_limit, with_varlen_attention
+from tests.component.train.patches import as_engine, with_fp16, with_logits_limit, with_varlen_attention
 from tests.support.processes.ranks import call, job
 
 VOCABULARY = 1024
@@ -88,6 +88,97 @@ def test_kernel_gives_the_same_gradients(
     context: ForkServerContext, kernel: str, config: dict[str, Any] | None
 ) -> None:
     assert call(context, compare_gradients, config, kernel) == pytest.approx(0, abs=2e-5)
+
+
+def count_head_products(is_frozen: bool, is_training: bool) -> list[float]:
+    """Return the head's products in the forward and the backward pass, in units of the one that gives the logits."""
+    import torch
+    from torch.utils.flop_counter import FlopCounterMode
+
+    from ciuic_trainer.kernels.chunked_loss import compute_cross_entropy, enable_chunked_loss
+    from ciuic_trainer.model.build import build_model, build_transformers_config
+
+    config = SIZES | {"model_type": "llama"}
+    model = build_model(build_transformers_config(Model.model_validate({"config": config}), 64))
+    model.model.layers = torch.nn.ModuleList()
+    model.lm_head.requires_grad_(not is_frozen)
+    tokens = torch.randint(VOCABULARY, (1, 21))
+    expected = compute_cross_entropy(model, tokens, input_ids=tokens, use_cache=False)
+    enable_chunked_loss(as_engine(model), 5 * VOCABULARY)
+    with FlopCounterMode(display=False) as forward, torch.set_grad_enabled(is_training):
+        loss: Any = compute_cross_entropy(model, tokens, input_ids=tokens, use_cache=False)
+    torch.testing.assert_close(loss, expected)
+    with FlopCounterMode(display=False) as backward:
+        if is_training:
+            loss.backward()
+    unit = 2 * tokens.numel() * model.lm_head.weight.numel()
+    return [round(counter.get_total_flops() / unit, 2) for counter in (forward, backward)]
+
+
+@pytest.mark.parametrize(
+    ("is_frozen", "is_training", "products"), [(False, True, 3), (True, True, 2), (False, False, 1)]
+)
+def test_loss_computes_the_logits_once(
+    context: ForkServerContext, is_frozen: bool, is_training: bool, products: int
+) -> None:
+    assert call(context, count_head_products, is_frozen, is_training) == [products, 0]
+
+
+def compare_fp16_gradients(head_size: float, loss_scale: float) -> float:
+    """Return the relative error of the chunked loss's gradient, if the head's weights have about this magnitude."""
+    import torch
+
+    from ciuic_trainer.kernels.chunked_loss import announce_loss_factor, compute_cross_entropy, enable_chunked_loss
+    from ciuic_trainer.model.build import build_model, build_transformers_config
+
+    config = SIZES | {"model_type": "llama"}
+    torch.manual_seed(0)
+    model = build_model(build_transformers_config(Model.model_validate({"config": config}), 64)).half()
+    model.model.layers = torch.nn.ModuleList()
+    torch.nn.init.normal_(model.lm_head.weight, std=head_size)
+    torch.nn.init.constant_(model.model.norm.weight, min(1 / head_size, 10_000))
+    torch.nn.init.normal_(model.model.embed_tokens.weight)
+    tokens = torch.ones(1, 64, dtype=torch.int64)
+    factor = torch.tensor(1 / tokens.numel())
+
+    def compute_gradient() -> Any:
+        loss = compute_cross_entropy(model, tokens, input_ids=tokens, use_cache=False)
+        return torch.autograd.grad(loss * factor * loss_scale, model.lm_head.weight)[0].float()
+
+    expected = compute_gradient()
+    engine = as_engine(model)
+    engine.loss_scale = loss_scale
+    enable_chunked_loss(engine, 32 * VOCABULARY)
+    announce_loss_factor(engine, factor)
+    return float(((compute_gradient() - expected).abs() / expected.abs().clamp(min=1e-4)).max())
+
+
+@pytest.mark.parametrize(("head_size", "loss_scale"), [(1e-4, 1.0), (1.0, 2.0**14)], ids=["overflow", "underflow"])
+def test_loss_scaling_protects_the_gradients_of_the_forward_pass(
+    context: ForkServerContext, head_size: float, loss_scale: float
+) -> None:
+    assert call(context, compare_fp16_gradients, head_size, loss_scale) < 2e-3
+
+
+@pytest.mark.suite("components")
+@pytest.mark.parametrize(("precision", "tolerance"), [("fp32", 1e-5), ("fp16", 1e-3)])
+def test_chunked_loss_trains_like_the_plain_one(
+    context: ForkServerContext, data: Path, tmp_path: Path, precision: str, tolerance: float
+) -> None:
+    """Two ranks accumulate gradients for a tied head, whose weight ZeRO releases after each use."""
+    model = {"config": SIZES | {"model_type": "llama", "tie_word_embeddings": True}}
+    release_weights = {"zero_optimization": {"stage": 3, "stage3_max_reuse_distance": 0}}
+    changes = {"steps": 3, "accumulation": {"steps": 2}, "eval": {"everySteps": 3, "batches": 1}}
+    fields = training(data, model=model, precision=precision, deepspeed=release_weights, **SHORT_RUN | changes)
+    results = []
+    for logits in (10**9, 50 * VOCABULARY):
+        with job(context, tmp_path / str(logits), fields) as running:
+            attempt = running.start(1, patch=partial(with_logits_limit, logits, with_fp16))
+            assert attempt.wait() == (0, 0), attempt.outputs()
+        assert ("chunked loss" in attempt.records("start")[0]["kernels"]) is bool(results)
+        steps = [record[name] for record in attempt.records("step") for name in ("loss", "gradient_norm")]
+        results.append([*steps, attempt.evaluations()[3]])
+    assert results[1] == pytest.approx(results[0], rel=tolerance)
 
 
 def measure_loss_error() -> float:

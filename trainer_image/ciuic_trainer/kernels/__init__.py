@@ -1,4 +1,4 @@
-"""Faster or smaller implementations of the loss, attention and optimizer.
+"""Faster or smaller implementations of the loss, attention, adapted layers and optimizer.
 
-Each is checked at startup before it is used.
+Each one that depends on the device or the model is checked at startup before it is used.
 """

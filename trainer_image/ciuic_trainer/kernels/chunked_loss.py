@@ -1,13 +1,13 @@
 """Computes the cross-entropy loss in chunks of tokens, so that the logits of a whole micro-batch never exist.
 
-The chunks are computed inside the forward method of the output head, where ZeRO has gathered its weight, and are
-recomputed in the backward pass. This costs one more multiplication with the head. Tied embeddings need no special
-handling.
+The chunks are computed inside the forward method of the output head, where ZeRO has gathered its weight. Each chunk's
+gradients are computed right after its loss, so its logits are needed only once, and the backward pass only hands the
+gradients on. Tied embeddings need no special handling.
 """
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -31,9 +31,14 @@ class _ChunkedLoss:
     transform: TensorFunction
     """The function that the model applies to the output of the head."""
     chunk_tokens: int
+    expected_gradient: torch.Tensor
+    """The fp32 scalar that the backward pass is expected to bring as the gradient of the summed loss."""
 
     def compute_token_losses(self, hidden: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
         return compute_token_losses(self.transform(self.project(hidden)), labels)
+
+    def list_chunks(self, tokens: int) -> list[slice]:
+        return [slice(start, start + self.chunk_tokens) for start in range(0, tokens, self.chunk_tokens)]
 
 
 def compute_token_losses(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
@@ -58,14 +63,31 @@ def compute_cross_entropy(model: Any, labels: torch.Tensor, **inputs: Any) -> to
     if chunked is None:
         return compute_token_losses(model(**inputs).logits.flatten(0, 1), labels.flatten()).sum()
 
-    def compute_losses(hidden: torch.Tensor) -> torch.Tensor:
-        parameters = [parameter for parameter in chunked.head.parameters() if parameter.requires_grad]
-        losses: torch.Tensor = _TokenLosses.apply(chunked, hidden.flatten(0, 1), labels.flatten(), *parameters)  # type: ignore[no-untyped-call, unused-ignore]
-        return losses.view(*labels.shape, 1)
+    targets = labels.flatten()
 
-    with _replace_forward(chunked.head, compute_losses), _bypass_transform(module, chunked.head):
-        token_losses: torch.Tensor = model(**inputs).logits
-    return token_losses.sum()
+    def compute_loss(hidden: torch.Tensor) -> torch.Tensor:
+        hidden = hidden.flatten(0, 1)
+        if torch.is_grad_enabled():
+            parameters = [parameter for parameter in chunked.head.parameters() if parameter.requires_grad]
+            total: torch.Tensor = _LossSum.apply(chunked, hidden, targets, *parameters)  # type: ignore[no-untyped-call, unused-ignore]
+        else:
+            chunks = chunked.list_chunks(len(targets))
+            total = torch.cat([chunked.compute_token_losses(hidden[rows], targets[rows]) for rows in chunks]).sum()
+        return total.view(1, 1, 1)
+
+    with _replace_forward(chunked.head, compute_loss), _bypass_transform(module, chunked.head):
+        loss: torch.Tensor = model(**inputs).logits
+    return loss.squeeze()
+
+
+def announce_loss_factor(engine: Engine, factor: torch.Tensor) -> None:
+    """Say by which positive fp32 scalar the following summed losses are multiplied before `Engine.backward`.
+
+    The gradients are right for any other factor too. But in fp16, they must be computed at their final size, or loss
+    scaling could not keep them from overflowing and underflowing.
+    """
+    if (chunked := getattr(engine.module, _ATTRIBUTE, None)) is not None:
+        setattr(engine.module, _ATTRIBUTE, replace(chunked, expected_gradient=factor * engine.loss_scale))
 
 
 @torch.no_grad()
@@ -86,7 +108,8 @@ def enable_chunked_loss(engine: Engine, max_logits: int) -> None:
     engine.train()
     transform = _build_transform(engine.model_config.get_text_config())
     require_close("logits", transform(test_logits), expected, tolerance=1e-5)
-    chunked = _ChunkedLoss(head, head.forward, transform, max(1, max_logits // head.out_features))
+    chunk_tokens = max(1, max_logits // head.out_features)
+    chunked = _ChunkedLoss(head, head.forward, transform, chunk_tokens, torch.ones((), device=engine.device))
     setattr(engine.module, _ATTRIBUTE, chunked)
 
 
@@ -136,41 +159,36 @@ def _bypass_transform(model: torch.nn.Module, head: torch.nn.Module) -> Iterator
         yield
 
 
-class _TokenLosses(torch.autograd.Function):
-    """Maps hidden states of shape (tokens, hidden_size) to fp32 losses of shape (tokens,)."""
+class _LossSum(torch.autograd.Function):
+    """Maps hidden states of shape (tokens, hidden_size) to their summed loss, as an fp32 scalar."""
 
     @staticmethod
     def forward(
         context: Any, loss: _ChunkedLoss, hidden: torch.Tensor, labels: torch.Tensor, *parameters: torch.Tensor
     ) -> torch.Tensor:
-        # Saving the parameters themselves, not views of them, lets ZeRO release them until the backward pass.
-        context.loss = loss
-        context.parameters = parameters
-        context.save_for_backward(hidden, labels)
-        chunks = zip(torch.split(hidden, loss.chunk_tokens), torch.split(labels, loss.chunk_tokens), strict=True)
-        return torch.cat([loss.compute_token_losses(*chunk) for chunk in chunks])
-
-    @staticmethod
-    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        loss = context.loss
-        parameters = context.parameters
-        hidden, labels = context.saved_tensors
+        losses = torch.empty_like(labels, dtype=torch.float32)
         hidden_gradient = torch.empty_like(hidden)
         sums = [torch.zeros_like(parameter, dtype=torch.float32) for parameter in parameters]
 
         def add_chunk(rows: slice) -> None:
             inputs = hidden[rows].detach().requires_grad_()
             with torch.enable_grad():
-                losses = loss.compute_token_losses(inputs, labels[rows])
-            hidden_gradient[rows], *parts = torch.autograd.grad(losses, (inputs, *parameters), gradient[rows])
+                chunk_losses = loss.compute_token_losses(inputs, labels[rows])
+            losses[rows] = chunk_losses
+            gradient = loss.expected_gradient.expand_as(chunk_losses)
+            hidden_gradient[rows], *parts = torch.autograd.grad(chunk_losses, (inputs, *parameters), gradient)
             for total, part in zip(sums, parts, strict=True):
                 total.add_(part)
 
-        for start in range(0, len(labels), loss.chunk_tokens):
-            add_chunk(slice(start, start + loss.chunk_tokens))
-        return (
-            None,
-            hidden_gradient,
-            None,
-            *(total.to(like.dtype) for total, like in zip(sums, parameters, strict=True)),
-        )
+        for rows in loss.list_chunks(len(labels)):
+            add_chunk(rows)
+        parameter_gradients = (total.to(like.dtype) for total, like in zip(sums, parameters, strict=True))
+        context.save_for_backward(loss.expected_gradient, hidden_gradient, *parameter_gradients)
+        return losses.sum()
+
+    @staticmethod
+    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        expected_gradient, *gradients = context.saved_tensors
+        correction = gradient / expected_gradient
+        hidden_gradient, *parameter_gradients = (tensor.mul_(correction) for tensor in gradients)
+        return None, hidden_gradient, None, *parameter_gradients

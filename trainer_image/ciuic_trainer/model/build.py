@@ -158,11 +158,15 @@ def choose_expert_implementation(config: Any, device: torch.device, dtype: torch
         except (RuntimeError, NotImplementedError) as error:
             failures.append(f"{implementation}: {error}")
             continue
-        if any(weight.grad is not None and weight.grad[1].any() for weight in experts.parameters()):
+        if _has_gradient(experts, expert=1):
             failures.append(f"{implementation}: an expert without tokens has a gradient")
             continue
         return implementation
     raise RuntimeError(f"no MoE expert implementation works on {device}: {'; '.join(failures)}")
+
+
+def _has_gradient(experts: torch.nn.Module, expert: int) -> bool:
+    return any(weight.grad is not None and weight.grad[expert].any() for weight in experts.parameters())
 
 
 def compute_loss_sum(model: Any, batch: Batch) -> torch.Tensor:

@@ -29,6 +29,7 @@ from ciuic_api.training.spec import Lora, Training
 from ciuic_trainer.engine.adapter import full_shape, local_partition, partition_new_parameters, partition_range
 from ciuic_trainer.engine.digest import reduce_digests
 from ciuic_trainer.errors import ConfigurationError, describe_trl_command
+from ciuic_trainer.kernels.adapted_layer import run_adapted_layer
 
 from .parts import (
     QUANTIZED_ATTRIBUTE,
@@ -158,19 +159,7 @@ def add_adapters(
         load(model)
     partition_new_parameters(model)
     for layer in map(model.get_submodule, layers):
-        layer.forward = partial(_run_adapted_layer, layer)
-
-
-def _run_adapted_layer(layer: Any, inputs: torch.Tensor) -> Any:
-    """Compute the same as peft's layer, in a cheaper order.
-
-    The scale is applied to the narrow tensor. The frozen layer comes last, because recomputation stops at the last
-    tensor that the backward pass needs, and thus skips the last large product of each decoder layer.
-    """
-    down = layer.lora_A.default
-    narrow = down(layer.lora_dropout.default(inputs.to(down.weight.dtype)))
-    update = layer.lora_B.default(narrow * layer.scaling["default"])
-    return layer.base_layer(inputs) + update
+        layer.forward = partial(run_adapted_layer, layer)
 
 
 def find_adapted_layer(parameter_name: str) -> str | None:
