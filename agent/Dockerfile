@@ -48,7 +48,7 @@ COPY --from=packages /ciuic /ciuic
 USER 65532:65532
 # This image has nothing but the bundle, so a missing dependency fails the build instead of a job.
 RUN ["/ciuic/bin/python", "-c", "import subprocess, boto3, ciuic_agent.main_loop, ciuic_agent.chaos; \
-import pip, pyroute2, zlib_ng.zlib_ng, ciuic_store.__main__; \
+import chardet, pip, pyroute2, zlib_ng.zlib_ng, ciuic_store.__main__; \
 boto3.client('s3', aws_access_key_id='-', aws_secret_access_key='-'); \
 subprocess.check_call(['py-spy', '--version']); subprocess.check_call(['openssl', 'version'])"]
 ENTRYPOINT ["/ciuic/bin/cp", "--recursive", "--remove-destination", "--no-target-directory", "/ciuic"]

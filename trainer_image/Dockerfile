@@ -99,7 +99,7 @@ RUN --mount=type=bind,from=lock,source=requirements.txt,target=/run/build/requir
     rm -rf /tmp/*
 # Load the ops, so that a broken one fails the build instead of a training job. The imports also write the missing
 # bytecode of the modules that a job uses.
-RUN HOME=/tmp DS_ACCELERATOR=cpu /opt/ciuic/venv/bin/python -c "import boto3, peft; from transformers import Trainer; \
+RUN HOME=/tmp DS_ACCELERATOR=cpu /opt/ciuic/venv/bin/python -c "import boto3, chardet, peft; from transformers import Trainer; \
 from deepspeed.ops.adam import cpu_adam_op, fused_adam_op; from deepspeed.ops.comm import deepspeed_shm_comm_op" \
     && find /tmp -mindepth 1 -delete
 ENV PATH=/opt/ciuic/venv/bin:$PATH \

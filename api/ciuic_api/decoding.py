@@ -1,25 +1,47 @@
-"""Turns the bytes of a user's file into text. Windows and spreadsheets save UTF-16 and GB18030 as well as UTF-8.
+"""Turns the bytes of a user's file into text. Windows and spreadsheets save it in the encoding of their region.
 
-charset_normalizer judges a sample that ends at a line, and the whole file is then decoded with that encoding.
+chardet judges the text of a sample that is not ASCII, and the whole file is then decoded with that encoding.
 """
 
 import codecs
 import io
-import math
+import itertools
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
-from charset_normalizer import from_bytes
 
-UTF_8 = "UTF-8"
-ENCODINGS = {"utf_8": UTF_8, "utf_16": "UTF-16", "gb2312": "GB18030", "gb18030": "GB18030"}
-"""The library's candidates in the order of preference, and the encoding of each. GB2312 is a subset of GB18030."""
-MIN_GB18030_USAGE = 0.05
-"""A stray byte before a letter is valid GB18030, though not valid GB2312. A sample that needs the larger set must
-therefore have this many multibyte characters per byte."""
+class Encoding(NamedTuple):
+    name: str
+    codec: str
+    is_only_for_tables: bool = False
+    """UTF-8 with a damaged byte can pass for such an encoding. That is accepted for tables, which Excel saves in it."""
+
+
+UTF_8 = Encoding("UTF-8", "utf-8")
+ENCODINGS = {
+    "utf-8": UTF_8,
+    "utf-16": Encoding("UTF-16", "utf-16"),
+    "gb18030": Encoding("GB18030", "gb18030"),
+    "big5hkscs": Encoding("Big5", "cp950"),  # Windows has other punctuation than the variant of Hong Kong.
+    "cp932": Encoding("Shift-JIS", "cp932"),
+    "cp949": Encoding("Korean (CP949)", "cp949"),
+    "cp1252": Encoding("Windows-1252", "cp1252", is_only_for_tables=True),
+    "cp1251": Encoding("Windows-1251", "cp1251", is_only_for_tables=True),
+}
+"""The candidates by their names in chardet. Every file has all of them, or "Größe" would have to be Chinese."""
 SAMPLE_BYTES = 64 * 1024
+MAX_EXCERPTS = 200
+"""More add no certainty, and a damaged byte in one of them would rule out the file's real encoding."""
+SHOWN_CHARACTERS = 40
+"""A note shows this much of a line before and after its first character that is not ASCII."""
 BYTE_ORDER_MARK = "\ufeff"
+_ENCODED_MARK = re.compile(rb"\xef\xbb\xbf|\xfe\xff|\xff\xfe(?!\0\0)")
+_DOUBLE_BYTE = re.compile(rb"[\x80-\xff]{2}")
+_NON_ASCII_WORD = re.compile(rb"(?<![0-9@-\xff])[0-9@-\x7f]*+[\x80-\xff][0-9@-\xff]*")
+"""It ends only at a byte that cannot be part of a longer character in any of the encodings."""
+_NON_ASCII = re.compile(r"[^\0-\x7f]")
 _DAMAGE = "\udcff"
 """This stands for bad bytes. A strict decoder fails for a whole buffer, and could not name the line."""
 _MARK_DAMAGE = "ciuic.mark_damage"
@@ -41,34 +63,67 @@ def read_sample(stream: IO[bytes]) -> bytes:
     return sample
 
 
-def detect_encoding(sample: bytes) -> str:
+def detect_encoding(sample: bytes, *, is_table: bool = False) -> Encoding:
     """Return the encoding of a sample. If none fits, it is UTF-8, whose decoder finds the damaged line."""
-    # With a threshold, the library would reject valid UTF-8 that looks unusual, and read "¿Qué?" as Chinese.
-    matches = from_bytes(sample, cp_isolation=list(ENCODINGS), threshold=math.inf, preemptive_behaviour=False)
-    usages = {name: match.multi_byte_usage for match in matches for name in match.could_be_from_charset}
-    if usages.get("gb18030", 0) < MIN_GB18030_USAGE:
-        usages.pop("gb18030", None)
-    return next((encoding for name, encoding in ENCODINGS.items() if name in usages), UTF_8)
+    if sample.isascii():
+        return UTF_8
+    import chardet  # Most files are ASCII, and this import would slow down every command and agent.
+
+    match = chardet.detect(
+        _extract_evidence(sample), include_encodings=ENCODINGS, compat_names=False, no_match_encoding=None
+    )
+    encoding = ENCODINGS.get(match["encoding"] or "", UTF_8)
+    return UTF_8 if encoding.is_only_for_tables and not is_table else encoding
+
+
+def _extract_evidence(sample: bytes) -> bytes:
+    """Return the parts of a sample that show its encoding: its byte order mark, or its lines that are not ASCII."""
+    if mark := _ENCODED_MARK.match(sample):
+        return mark[0]
+    excerpts = (excerpt for line in sample.splitlines() if not line.isascii() for excerpt in _split_line(line))
+    # chardet rules out Chinese if the same few characters fill the text, as in a column of yes and no.
+    distinct = dict.fromkeys(itertools.islice(excerpts, MAX_EXCERPTS))
+    # Without the line ends, the first bytes could pass for a file's signature, and the last for a cut character.
+    return b"\n" + b" ".join(distinct) + b"\n"
+
+
+def _split_line(line: bytes) -> Iterator[bytes]:
+    """Yield a line without the English words that would outweigh its Chinese ones. A lone accent needs its context."""
+    if _DOUBLE_BYTE.search(line):
+        yield from (word[0] for word in _NON_ASCII_WORD.finditer(line))
+    else:
+        yield line
+
+
+def _describe_encoding(sample: bytes, encoding: Encoding) -> str:
+    """Name an encoding, and show the first line whose text depends on it."""
+    text = sample.decode(encoding.codec, "replace").removeprefix(BYTE_ORDER_MARK)
+    for number, line in enumerate(io.StringIO(text, newline=None), 1):
+        if first := _NON_ASCII.search(line):
+            shown = line[max(0, first.start() - SHOWN_CHARACTERS) : first.start() + SHOWN_CHARACTERS].strip()
+            return f"{encoding.name}, so line {number} has {shown!r}; if that is wrong, save the file as UTF-8"
+    return encoding.name
 
 
 def decode_lines(
-    stream: IO[bytes], name: str, on_note: OnNote, *, keeps_line_ends: bool = False, is_strict: bool = True
+    stream: IO[bytes], name: str, on_note: OnNote, *, is_table: bool = False, is_strict: bool = True
 ) -> Iterator[str]:
     """Yield the lines of a file of any size, and report an encoding other than UTF-8.
 
-    Raises DecodingError for a damaged byte, or replaces it if `is_strict` is false.
+    The lines of a table keep their own ends. Raises DecodingError for a damaged byte, or replaces it if `is_strict` is
+    false.
     """
     sample = read_sample(stream)
-    encoding = detect_encoding(sample)
+    encoding = detect_encoding(sample, is_table=is_table)
     if encoding != UTF_8:
-        on_note(f"{name} is read as {encoding}")
+        on_note(f"{name} is read as {_describe_encoding(sample, encoding)}")
     whole = io.BufferedReader(_RewoundStream(sample, stream))
-    lines = io.TextIOWrapper(whole, encoding, _MARK_DAMAGE if is_strict else "replace", "" if keeps_line_ends else None)
+    lines = io.TextIOWrapper(whole, encoding.codec, _MARK_DAMAGE if is_strict else "replace", "" if is_table else None)
     for number, line in enumerate(lines, 1):
         if _DAMAGE in line:
             raise DecodingError(
-                f"{name} line {number} is not {encoding} text (column {line.index(_DAMAGE) + 1}), so the file is"
-                " damaged or has another encoding; correct the line, or save the file as UTF-8"
+                f"{name} line {number} is not {encoding.name} text (column {line.index(_DAMAGE) + 1}), so the file"
+                " is damaged or has another encoding; correct the line, or save the file as UTF-8"
             )
         yield line.removeprefix(BYTE_ORDER_MARK) if number == 1 else line
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import yaml
 from pathspec import GitIgnoreSpec
 
-from ciuic_api.decoding import BYTE_ORDER_MARK, UTF_8, detect_encoding, read_sample
+from ciuic_api.decoding import BYTE_ORDER_MARK, detect_encoding, read_sample
 from ciuic_api.secret_formats import TOKEN_FORMATS
 
 NAME_PATTERNS = (
@@ -103,7 +103,7 @@ def may_hold_credentials(path: Path) -> bool:
         return True
     with path.open("rb") as file:
         start = file.read(KEY_SEARCH_BYTES)
-    return any(map(_KEY_FILE.search, (start, _transcode(start))))
+    return any(map(_KEY_FILE.search, (start, _decode(start) or b"")))
 
 
 def has_credential_name(name: str) -> bool:
@@ -152,15 +152,9 @@ def _decode(content: bytes) -> bytes | None:
     """Return a text as UTF-8, or None for other content."""
     if _is_binary(content):  # Detecting an encoding is slow.
         return None
-    text = _transcode(content)
+    encoding = detect_encoding(read_sample(io.BytesIO(content)))
+    text = content.decode(encoding.codec, errors="replace").removeprefix(BYTE_ORDER_MARK).encode()
     return None if b"\0" in text else text
-
-
-def _transcode(start: bytes) -> bytes:
-    """Convert the start of a file to UTF-8."""
-    # Most files are ASCII, and a project may have thousands.
-    encoding = UTF_8 if start.isascii() else detect_encoding(read_sample(io.BytesIO(start)))
-    return start.decode(encoding, errors="replace").removeprefix(BYTE_ORDER_MARK).encode()
 
 
 def _extract_pickled_strings(content: bytes) -> bytes:

@@ -1,15 +1,17 @@
 """Tests that text is the same in each supported encoding, and that damage is refused with its line."""
 
 import io
+import subprocess
+import sys
 
 import pytest
 
 from ciuic_api.decoding import SAMPLE_BYTES, DecodingError, decode_lines
 
 
-def decode(content: bytes) -> tuple[str, list[str]]:
+def decode(content: bytes, is_table: bool = False) -> tuple[str, list[str]]:
     notes: list[str] = []
-    return "".join(decode_lines(io.BytesIO(content), "a", notes.append)), notes
+    return "".join(decode_lines(io.BytesIO(content), "a", notes.append, is_table=is_table)), notes
 
 
 @pytest.mark.parametrize(
@@ -27,12 +29,58 @@ def decode(content: bytes) -> tuple[str, list[str]]:
 )
 def test_each_encoding_gives_the_same_text(text: str, codec: str, mark: str, shown: str | None) -> None:
     content = (mark + text.replace("\n", "\r\n")).encode(codec)
-    assert decode(content) == (text, [f"a is read as {shown}"] if shown else [])
+    decoded, notes = decode(content)
+    assert decoded == text
+    assert [note.partition(",")[0] for note in notes] == ([f"a is read as {shown}"] if shown else [])
+
+
+@pytest.mark.parametrize("rows", [1, 40])
+@pytest.mark.parametrize(
+    ("codec", "shown", "row"),
+    [
+        ("gbk", "GB18030", "你们几点开门,周一到周五上午九点"),
+        ("cp950", "Big5", "請問你們幾點開門,週一至週五\uff5e上午九點"),
+        ("cp932", "Shift-JIS", "営業時間を教えてください。,平日の午前九時からです。"),
+        ("cp949", "Korean (CP949)", "영업 시간이 어떻게 되나요?,평일 오전 9시부터입니다."),
+        ("cp1252", "Windows-1252", "What\u2019s the refund?,You\u2019ll get £20 back."),
+        ("cp1252", "Windows-1252", "Welche Größe passt?,Bitte wählen Sie M."),
+        ("cp1251", "Windows-1251", "Когда вы открыты?,Мы работаем до шести."),
+    ],
+)
+def test_a_table_is_read_in_the_encoding_of_its_region(codec: str, shown: str, row: str, rows: int) -> None:
+    text = "instruction,output\r\n" + f"{row}\r\n" * rows
+    note = f"a is read as {shown}, so line 2 has {row!r}; if that is wrong, save the file as UTF-8"
+    assert decode(text.encode(codec), is_table=True) == (text, [note])
+
+
+@pytest.mark.parametrize("rows", [1, 40])
+@pytest.mark.parametrize("answer", ["北京", "朱镕基", "It is written as 北京 on the signs of the station."])
+def test_one_chinese_cell_in_an_english_table_is_chinese(answer: str, rows: int) -> None:
+    question = "What is the name that a visitor has asked for and how would you write it in the local script?"
+    text = "instruction,output\n" + f"{question},None\n" * 99 + f"{question},{answer}\n" * rows
+    assert decode(text.encode("gbk"), is_table=True)[0] == text
+
+
+@pytest.mark.parametrize("text", ["Welche Größe passt?", "What\u2019s that? It\u2019s mine."])
+def test_western_text_that_is_no_table_is_refused(text: str) -> None:
+    with pytest.raises(DecodingError, match="a line 1 is not UTF-8 text"):
+        decode(text.encode("cp1252"))
+
+
+@pytest.mark.parametrize(("codec", "damage"), [("utf-8", b"\x92s"), ("utf-16-le", b"\0\xdc")])
+def test_a_byte_order_mark_holds_for_a_damaged_table(codec: str, damage: bytes) -> None:
+    with pytest.raises(DecodingError, match=f"a line 2 is not {codec[:6].upper()} text"):
+        decode("\ufefftext\nit".encode(codec) + damage, is_table=True)
+
+
+def test_ascii_needs_no_import_of_the_detector() -> None:
+    code = "import sys; from ciuic_api.decoding import *; detect_encoding(b'a'); print('chardet' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60) == "False\n"
 
 
 @pytest.mark.parametrize("text", ["", "¿Qué? ¡Sí!", "\0\1\2 ├── é", "# coding: gbk\n你好"])
 def test_valid_utf_8_is_never_read_as_something_else(text: str) -> None:
-    assert decode(text.encode()) == (text, [])
+    assert decode(text.encode()) == decode(text.encode(), is_table=True) == (text, [])
 
 
 @pytest.mark.parametrize("lines", [2, SAMPLE_BYTES])

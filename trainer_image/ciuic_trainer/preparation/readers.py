@@ -194,7 +194,7 @@ def _read_stream(
         return read_rows(read_workbook(stream, name, known, on_note), known, on_note)
     if suffix in WORKBOOK_SUFFIXES:
         raise ConfigurationError(f"{name} is a kind of spreadsheet that is not supported; save it as .xlsx or CSV")
-    lines = decode_lines(stream, name, on_note, keeps_line_ends=suffix in USUAL_DELIMITERS)
+    lines = decode_lines(stream, name, on_note, is_table=suffix in USUAL_DELIMITERS)
     if suffix in USUAL_DELIMITERS:
         return read_rows(split_lines(lines, name, USUAL_DELIMITERS[suffix], known), known, on_note)
     head = list(itertools.islice(lines, document_lines))

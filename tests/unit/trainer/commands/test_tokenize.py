@@ -264,7 +264,7 @@ def test_a_published_tokenizer(tmp_path: Path) -> None:
         ("a.parquet", "not a table", "a.parquet cannot be read: "),
         ("a.csv", "text,id\na,1\nb,2,3", "a.csv line 3 has 3 cells, but the header has 2"),
         ("a.csv", "text,id\na,b,1\nc,2", "a.csv line 2 has 3 cells"),
-        ("a.csv", "text\nit\u2019s from an English Excel".encode("cp1252"), "a.csv line 2 is not UTF-8 text"),
+        ("a.txt", "text\nit\u2019s from an English Notepad".encode("cp1252"), "a.txt line 2 is not UTF-8 text"),
         ("a.xlsx", b"PK\x03\x04\xff", "a.xlsx cannot be read as a workbook"),
         ("a.xls", b"\xd0\xcf", "a.xls is a kind of spreadsheet that is not supported; save it as .xlsx"),
         ("a.parquet", "version https://git-lfs.github.com/spec/v1\n", "a.parquet is only a Git LFS pointer"),
