@@ -192,6 +192,38 @@ def test_run_keeps_the_files_that_it_has_started_with(context, tmp_path, name):
     assert f"also trained on {tmp_path}/data/{name}" in resumed.output(0)
 
 
+def read_data_like_80e24e47() -> None:
+    from ciuic_trainer.preparation import examples, job_data
+
+    job_data.find_evaluation_files = job_data.find_plain_evaluation_files
+    examples._refuse_empty_question = lambda dialog: None
+
+
+def test_run_keeps_its_tokens_and_files_although_a_new_run_would_have_others(context, tmp_path):
+    call(context, write_model, tmp_path / "model")
+    (tmp_path / "data").mkdir()
+    lines = LINES.splitlines()
+    (tmp_path / "data/train.jsonl").write_text(
+        "\n".join([*lines[:8], json.dumps({"messages": make_messages("", "a")})])
+    )
+    (tmp_path / "data/test_v2.jsonl").write_text("\n".join(lines[8:12]))
+    (tmp_path / "data/test.jsonl").write_text(lines[0])
+    data = {"path": str(tmp_path / "data"), "chatTemplate": TEMPLATE, "heldOutEvery": 0}
+    fields = {"steps": 4, "model": {"pretrained": str(tmp_path / "model")}, "data": data}
+    store = StoreConfig(bucket="", prefix="run", directory=str(tmp_path))
+    with job(context, tmp_path / "job", fields, memory_every=2) as running:
+        first = start(running, 1, store, patch=read_data_like_80e24e47)
+        assert first.wait() == (0, 0), first.outputs()
+        shards = read_shards(running, CheckpointId(2, 1))
+    with job(context, tmp_path / "new-pod", fields) as running:
+        install_shards(running, CheckpointId(2, 1), shards)
+        resumed = start(running, 2, store, restore=CheckpointId(2, 1))
+        assert resumed.wait() == (0, 0), resumed.outputs()
+    assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}
+    assert f"also trained on {tmp_path}/data/test_v2.jsonl," in resumed.output(0)
+    assert f"left out as test or validation data: {tmp_path}/data/test.jsonl." in resumed.output(0)
+
+
 def test_new_run_does_not_start_with_many_overlong_conversations(context, tmp_path):
     call(context, write_model, tmp_path / "model")
     (tmp_path / "chat.jsonl").write_text(json.dumps({"messages": make_messages("q", "a" * 200)}))

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from ciuic_api.training.spec import Columns, PromptFormat
 from ciuic_trainer.errors import describe_trl_command
 
-from .conversation import Conversation, InvalidRecordError, decode_json, parse_conversation
+from .conversation import USER, Conversation, InvalidRecordError, decode_json, parse_conversation
 
 LAYOUTS = (
     {"messages": "messages"},
@@ -77,6 +77,7 @@ def parse_example(
     else:
         _refuse_bad_answer(row)
         example = _build_dialog(row, prompt_format)
+        _refuse_empty_question(example)
     on_unused([name for name, value in row.values.items() if name not in row.used and value not in ("", [], {})])
     return example
 
@@ -134,6 +135,20 @@ def _refuse_bad_answer(row: _Row) -> None:
             raise InvalidRecordError(
                 f"is preference data, because {name!r} marks its answer as bad, but the trainer would learn that"
                 f" answer; remove such records, or {describe_trl_command('kto')}"
+            )
+
+
+def _refuse_empty_question(dialog: Completion | Conversation) -> None:
+    if isinstance(dialog, Completion):
+        questions = {"prompt": dialog.prompt}
+    else:
+        asked = (message for message in dialog.messages if message.role == USER)
+        questions = {f"question in message {message.number}": message.content for message in asked}
+    for place, question in questions.items():
+        if not question.strip():
+            raise InvalidRecordError(
+                f"has an empty {place}, which would teach the model to answer when nothing is asked; write it, join"
+                " the answer with the one that it continues, or remove the record"
             )
 
 

@@ -45,7 +45,7 @@ from .new_tokenizer import write_sample_dataset
 from .omissions import Omissions
 from .preview import describe_sample, read_first_samples
 from .raw_files import RawFile, find_local_files, find_remote_files
-from .split_names import find_evaluation_files
+from .split_names import find_evaluation_files, find_plain_evaluation_files
 
 REPORT_SECONDS = 30.0
 HASH_BLOCK_BYTES = 16 * 1024**2
@@ -274,11 +274,10 @@ class JobData:
         """Return the files to train on, and their stamp. A run that has started with more files keeps them."""
         found = self._find_files(path, self._log_note)
         unreserved = self._select_files(found)
-        left_out = find_evaluation_files(path, [file.name for file in unreserved])
-        files = [file for file in unreserved if file.name not in left_out]
+        files = _leave_out(unreserved, find_evaluation_files(path, [file.name for file in unreserved]))
         stamp = self._build_stamp(parts, files, cached)
         if self._saved_locations and _get_store_url(stamp.key) not in self._saved_locations:
-            for former in (selection for selection in (unreserved, found) if selection != files):
+            for former in _list_former_selections(path, found, unreserved, files):
                 former_stamp = self._build_stamp(parts, former, cached)
                 if _get_store_url(former_stamp.key) in self._saved_locations:
                     names = _list_names([file.name for file in former if file not in files])
@@ -286,12 +285,13 @@ class JobData:
                         f"The model is also trained on {names}, because the run has started that way. To evaluate on"
                         " records that it has not learned, name other files."
                     )
-                    return former, former_stamp
+                    files, stamp = former, former_stamp
+                    break
         if not files:
             raise ConfigurationError(
                 f"{path} has only the files of training.eval.path, which are never trained on; evaluate on other files"
             )
-        if left_out:
+        if left_out := [file.name for file in _leave_out(unreserved, [file.name for file in files])]:
             self._log(
                 f"data: left out as test or validation data: {_list_names(left_out)}. To train on such a file, name it"
                 " or use a pattern."
@@ -433,6 +433,24 @@ def open_validation_data(
         return _ValidationData(validation, model_dir, env, log)
     except ConfigurationError as error:
         raise ConfigurationError(f"training.eval.path: {str(error).removeprefix(f'{FIELD}: ')}") from error
+
+
+def _list_former_selections(
+    path: str, found: list[RawFile], unreserved: list[RawFile], current: list[RawFile]
+) -> list[list[RawFile]]:
+    """Return the other selections that a run may have: from an earlier release, or from before `eval.path` was set."""
+    selections = [current]
+    for files in (unreserved, found):
+        names = [file.name for file in files]
+        for left_out in (find_evaluation_files(path, names), find_plain_evaluation_files(path, names), []):
+            if (selection := _leave_out(files, left_out)) not in selections:
+                selections.append(selection)
+    return selections[1:]
+
+
+def _leave_out(files: Sequence[RawFile], names: Iterable[str]) -> list[RawFile]:
+    unwanted = set(names)
+    return [file for file in files if file.name not in unwanted]
 
 
 def _list_names(names: Sequence[str]) -> str:

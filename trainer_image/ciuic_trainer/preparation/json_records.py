@@ -20,14 +20,14 @@ _SEPARATOR = re.compile(r"\s*,?\s*")
 class _AmbiguousObject(dict[str, Any]):
     """An object that has a key twice, of which only the last value is kept."""
 
-    repeated: str
+    repeated: list[str]
 
 
 def _build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     value = dict(pairs)
     if len(value) < len(pairs):
         value = _AmbiguousObject(value)
-        value.repeated = Counter(key for key, _ in pairs).most_common(1)[0][0]
+        value.repeated = [key for key, count in Counter(key for key, _ in pairs).items() if count > 1]
     return value
 
 
@@ -50,9 +50,9 @@ def read_json(lines: Iterator[str], name: str, known: KnownColumns, on_note: OnN
         if len(first) == 1 and not is_array:
             first = _unwrap(first[0], known, on_note)
         for location, value, _ in itertools.chain(first, records):
-            if isinstance(value, _AmbiguousObject):
+            if isinstance(value, _AmbiguousObject) and (repeated := known.names.intersection(value.repeated)):
                 value = InvalidRecordError(
-                    f"has the key {value.repeated!r:.60} more than once, so it would be misread; keep one"
+                    f"has the key {min(repeated)!r:.60} more than once, so it would be misread; keep one"
                 )
             yield Record(location, value)
     except RecursionError:

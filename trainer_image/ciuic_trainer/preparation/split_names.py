@@ -13,6 +13,8 @@ from ciuic_api.data_files import split_suffixes
 _EVALUATION = {"test", "testing", "val", "valid", "validation", "dev", "eval", "evaluation", "测试", "验证"}
 _TRAINING = {"train", "training", "训练"}
 _SPLITS = _EVALUATION | _TRAINING
+_FIRST_WORDS = {"test", "val"}
+"""Beside a training file, these begin the name of a split. Others often begin a subject, as in `dev_ops.jsonl`."""
 _FILLER = re.compile(r"(dataset|data|set|split|part|shard|数据集|数据|集)$")
 _SHARD_NUMBER = re.compile(r"\d+-of-\d+.*")
 _WORD = re.compile(r"[^\W\d_]+")
@@ -23,8 +25,27 @@ def find_evaluation_files(directory: str, names: Sequence[str]) -> list[str]:
 
     A file that a path or a pattern names is not below `directory`, so it is never among them.
     """
-    prefix = directory.rstrip("/") + "/"
-    paths = {name: _split_words(name.removeprefix(prefix)) for name in names if name.startswith(prefix)}
+    paths = _split_paths(directory, names)
+    stems = {name: "/".join(map(" ".join, parts)) for name, parts in paths.items()}
+    training = {name for name, stem in stems.items() if "训练" in stem or _TRAINING.intersection(_WORD.findall(stem))}
+    twins = {  # Chinese names have no separators between their words.
+        stem[: match.start()] + word + stem[match.end() :]
+        for stem in stems.values()
+        for match in re.finditer("训练", stem)
+        for word in ("测试", "验证")
+    }
+    splits = {*find_plain_evaluation_files(directory, names), *(name for name in paths if stems[name] in twins)}
+    if training:
+        splits |= {name for name in paths.keys() - training if any(_FIRST_WORDS & {*part[:1]} for part in paths[name])}
+    return sorted(splits) if len(splits) < len(names) else []
+
+
+def find_plain_evaluation_files(directory: str, names: Sequence[str]) -> list[str]:
+    """Return the evaluation files that a whole name, a last word or a twin with separate words marks.
+
+    Stored runs have left out exactly these files, and find their tokens by that selection. Do not change it.
+    """
+    paths = _split_paths(directory, names)
     words = {name: {word for part in parts for word in part} for name, parts in paths.items()}
     suspects = {name for name in paths if words[name] & _EVALUATION and not words[name] & _TRAINING}
     other_subjects = {frozenset(words[name] - _SPLITS) for name in paths.keys() - suspects}
@@ -38,6 +59,11 @@ def find_evaluation_files(directory: str, names: Sequence[str]) -> list[str]:
 
     splits = sorted(filter(is_split, suspects))
     return splits if len(splits) < len(names) else []
+
+
+def _split_paths(directory: str, names: Sequence[str]) -> dict[str, list[list[str]]]:
+    prefix = directory.rstrip("/") + "/"
+    return {name: _split_words(name.removeprefix(prefix)) for name in names if name.startswith(prefix)}
 
 
 def _split_words(path: str) -> list[list[str]]:

@@ -8,11 +8,12 @@ import csv
 import itertools
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from ciuic_api.decoding import OnNote
+from ciuic_api.plurals import format_count
 from ciuic_api.training.spec import Columns
 from ciuic_trainer.errors import ConfigurationError
 
@@ -22,10 +23,6 @@ from .examples import LABEL_COLUMNS, LAYOUTS, OPTIONAL_COLUMNS, REJECTED_COLUMNS
 DELIMITERS = ",\t;|"
 HEADER_SEARCH_ROWS = 50
 MAX_CELL_CHARACTERS = 2**30
-STANDARD_COLUMNS = (
-    *(name for layout in LAYOUTS for name in layout.values()),
-    *("input", *OPTIONAL_COLUMNS, *LABEL_COLUMNS, *REJECTED_COLUMNS),
-)
 _DELIMITER_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 """Excel takes the delimiter from such a first line."""
 
@@ -39,10 +36,19 @@ class Record(NamedTuple):
     """This is false for some lines of a text file."""
 
 
+Cell = str | InvalidRecordError
+"""An error stands for a cell that has no certain text. It counts only if the column is used."""
+
+
 class Row(NamedTuple):
     location: str
-    cells: Sequence[str | InvalidRecordError]
-    """An error stands for a cell that has no certain text. It counts only if the column is used."""
+    cells: Mapping[int, Cell]
+    """The cells by the numbers of their columns. A sheet has only those with content."""
+    is_delimited: bool = False
+    """If true, a cell beyond the header means that a value was split at a delimiter."""
+    is_hidden: bool = False
+    continued: Collection[int] = ()
+    """The columns whose cells are merged with those of a visible row above."""
 
 
 class KnownColumns:
@@ -51,20 +57,23 @@ class KnownColumns:
     def __init__(self, columns: Columns | None) -> None:
         declared: dict[str, str] = columns.to_json() if columns else {}
         required = declared.keys() & REQUIRED_PURPOSES
-        self.names = {*STANDARD_COLUMNS, *declared.values()}
-        self._spellings = {_fold(name): name for name in (*STANDARD_COLUMNS, *declared.values())}
         self._layouts = [
             {declared.get(purpose, name) for purpose, name in layout.items()}
             for layout in LAYOUTS
             if required <= layout.keys()
         ]
+        folded = [*itertools.chain(*self._layouts), "input", *LABEL_COLUMNS, *REJECTED_COLUMNS, *declared.values()]
+        self.names = {*folded, *OPTIONAL_COLUMNS}
+        if not declared:  # In a table with names of its own, "System" or "Tools" is more likely a subject.
+            folded += OPTIONAL_COLUMNS
+        self._spellings = {_fold(name): name for name in folded}
 
     def count_layout(self, names: Iterable[str]) -> int:
         """Return the number of columns in the largest layout that `names` complete, or 0."""
         present = set(names)
         return max((len(layout) for layout in self._layouts if layout <= present), default=0)
 
-    def respell(self, header: Sequence[object]) -> list[str]:
+    def respell(self, header: Collection[object]) -> list[str]:
         """Return the names in a header, with the known ones in their own spelling unless another column has that."""
         names = []
         for cell in map(str, header):
@@ -72,7 +81,7 @@ class KnownColumns:
             names.append(cell if name in header else name)
         return names
 
-    def find_header(self, rows: Sequence[Sequence[object]]) -> int | None:
+    def find_header(self, rows: Sequence[Collection[object]]) -> int | None:
         """Return the index of the row that names the columns to learn."""
         widest = 1
         for index, cells in enumerate(rows):
@@ -87,47 +96,81 @@ def _fold(name: str) -> str:
     return name.strip().casefold()
 
 
-def _count_filled(cells: Sequence[object]) -> int:
+def _count_filled(cells: Iterable[object]) -> int:
     return sum(bool(str(cell).strip()) for cell in cells)
 
 
 def read_rows(rows: Iterator[Row], known: KnownColumns, on_note: OnNote) -> Iterator[Record]:
-    """Yield a record for each row below the header that is not empty. Raises ConfigurationError."""
-    rows = (row for row in rows if _count_filled(row.cells))
+    """Yield a record for each visible row below the header that has content of its own. Raises ConfigurationError."""
+    rows = (row for row in rows if _count_filled(row.cells.values()))
     head = list(itertools.islice(rows, HEADER_SEARCH_ROWS))
     if not head:
         return
-    index = known.find_header([row.cells for row in head])
+    index = known.find_header([row.cells.values() for row in head])
     if index is None:  # The records will be refused, with the names of this row.
-        index = next((index for index, row in enumerate(head) if _count_filled(row.cells) > 1), 0)
+        index = next((index for index, row in enumerate(head) if _count_filled(row.cells.values()) > 1), 0)
     header = head[index]
     if index:
         on_note(f"{header.location} is the header, and the text above it is left out")
-    names = known.respell(header.cells)
-    if repeated := [name for name, count in Counter(map(str.strip, names)).items() if name and count > 1]:
-        raise ConfigurationError(
-            f"{header.location} has the column {repeated[0]!r:.60} more than once, so the file would be misread;"
-            " give each column its own name"
-        )
+    names = _name_columns(header, known)
+    used = [column for column, name in names.items() if name in known.names]
+    first_hidden = None
+    hidden_rows = 0
     for row in itertools.chain(head[index + 1 :], rows):
-        if row.cells == header.cells and len(names) > 1:
+        if _is_continuation(row, used):
+            continue
+        if row.is_hidden:
+            first_hidden = first_hidden or row.location
+            hidden_rows += 1
+        elif row.cells == header.cells and len(header.cells) > 1:
             on_note(f"{header.location} is repeated below, and the copies are left out")
         else:
-            yield Record(row.location, _build_record(names, row, known))
+            yield Record(row.location, _build_record(header, names, row, known))
+    if first_hidden:
+        on_note(f"{first_hidden} is hidden, so it is left out ({format_count(hidden_rows, 'hidden row')} in all)")
 
 
-def _build_record(names: Sequence[str], row: Row, known: KnownColumns) -> dict[str, str] | InvalidRecordError:
-    if _count_filled(row.cells[len(names) :]):
-        return InvalidRecordError(
-            f"has {len(row.cells)} cells, but the header has {len(names)}; name each column, and put a value that"
-            " contains the delimiter in double quotes"
-        )
-    record = {}
-    for number, (name, cell) in enumerate(itertools.zip_longest(names, row.cells, fillvalue=""), 1):
-        if isinstance(cell, InvalidRecordError) and name in known.names:
-            return cell
-        if name.strip() or str(cell).strip():
-            record[name if name.strip() else f"column {number}"] = str(cell)
+def _name_columns(header: Row, known: KnownColumns) -> dict[int, str]:
+    """Return a different name for each column that has one. Raises ConfigurationError."""
+    names = {}
+    seen = set()
+    used = {name.strip() for name in known.names}
+    for column, name in zip(header.cells, known.respell(header.cells.values()), strict=True):
+        if not (stripped := name.strip()):
+            continue
+        if stripped in seen and stripped in used:
+            raise ConfigurationError(
+                f"{header.location} has the column {stripped!r:.60} more than once, so the file would be misread;"
+                " give each column its own name"
+            )
+        names[column] = f"{name} (column {column})" if stripped in seen else name
+        seen.add(stripped)
+    return names
+
+
+def _is_continuation(row: Row, used: Sequence[int]) -> bool:
+    """Return whether all that a row has in the used columns is merged with the row above."""
+    if not any(column in row.continued for column in used):
+        return False
+    return not _count_filled(row.cells.get(column, "") for column in used if column not in row.continued)
+
+
+def _build_record(
+    header: Row, names: Mapping[int, str], row: Row, known: KnownColumns
+) -> dict[str, str] | InvalidRecordError:
+    record = dict.fromkeys(names.values(), "")
+    for column, cell in row.cells.items():
+        if name := names.get(column):
+            if isinstance(cell, InvalidRecordError) and name in known.names:
+                return cell
+            record[name] = str(cell)
+        elif str(cell).strip():
+            if row.is_delimited and column not in header.cells:
+                return InvalidRecordError(
+                    f"has {len(row.cells)} cells, but the header has {len(header.cells)}; name each column, and put a"
+                    " value that contains the delimiter in double quotes"
+                )
+            record[f"column {column}"] = str(cell)
     return record
 
 
@@ -146,7 +189,7 @@ def split_lines(lines: Iterator[str], name: str, usual_delimiter: str, known: Kn
         for cells in reader:
             if reader.line_num > number and dialect["delimiter"] == "\t" and _has_swallowed_rows(cells):
                 raise csv.Error(f"it would join the rows up to line {reader.line_num}")
-            yield Row(f"{name} line {number}", cells)
+            yield Row(f"{name} line {number}", dict(enumerate(cells, 1)), is_delimited=True)
             number = reader.line_num + 1
     except csv.Error as error:
         cause = str(error).replace("\t", r"\t")

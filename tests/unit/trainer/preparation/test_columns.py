@@ -54,6 +54,24 @@ def test_columns_become_messages(record: Json, columns: Json, messages: list[Jso
     assert list_contents(example) == list_contents(parse_example({"messages": messages})) and reported == unused
 
 
+@pytest.mark.parametrize("prompt_format", PromptFormat)
+@pytest.mark.parametrize(
+    ("record", "place"),
+    [
+        (ALPACA | {"instruction": ""}, "question in message 1"),
+        ({"prompt": " \n", "completion": "a"}, "prompt"),
+        ({"messages": [ASK, REPLY, ASK | {"content": " "}, REPLY]}, "question in message 3"),
+    ],
+)
+def test_an_empty_question_is_refused(record: Json, place: str, prompt_format: PromptFormat) -> None:
+    with pytest.raises(InvalidRecordError, match=f"has an empty {place},"):
+        parse_example(record, prompt_format=prompt_format)
+
+
+def test_a_question_may_be_only_in_the_input() -> None:
+    assert parse_example(ALPACA | {"instruction": "", "input": "q"}) == parse_example(ALPACA)
+
+
 def test_text_and_plain_pairs() -> None:
     assert parse_example({"text": "t", "question": "q", "answer": "a", "label": False}) == Text("t")
     assert parse_example({"text": "t"}, is_fine_tuning_row=True) == Text("t", is_record=True)

@@ -2,6 +2,7 @@
 
 import datetime
 import json
+import zipfile
 from pathlib import Path
 from typing import Any
 
@@ -30,15 +31,27 @@ def read(path: Path, columns: Columns | None = None, notes: list[str] | None = N
     return values
 
 
-def save_workbook(path: Path, merged: str = "", **sheets: list[list[Any]]) -> Path:
+def save_workbook(path: Path, merged: str = "", hidden: tuple[int, ...] = (), **sheets: list[list[Any]]) -> Path:
     book = openpyxl.Workbook()
     for title, rows in sheets.items():
         sheet = book.create_sheet(title)
         for row in rows:
             sheet.append(row)
-        if merged:
-            sheet.merge_cells(merged)
+        for cells in merged.split():
+            sheet.merge_cells(cells)
+        for number in hidden:
+            sheet.row_dimensions[number].hidden = True
     book.save(path)
+    return path
+
+
+def edit_workbook(path: Path, old: str, new: str) -> Path:
+    with zipfile.ZipFile(path) as archive:
+        parts = {name: archive.read(name).decode() for name in archive.namelist()}
+    assert any(old in part for part in parts.values())
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, part in parts.items():
+            archive.writestr(name, part.replace(old, new))
     return path
 
 
@@ -71,9 +84,27 @@ def test_named_columns_are_found_below_a_title_and_values_keep_their_spaces(tmp_
         {"Question": "问题", "Answer": " yes"}
     ]
     assert [note.removeprefix(f"{tmp_path}/a.csv ") for note in notes] == [
-        "is read as GB18030",
+        "is read as GB18030, so line 3 has '问题, yes'; if that is wrong, save the file as UTF-8",
         "line 2 is the header, and the text above it is left out",
     ]
+
+
+@pytest.mark.parametrize("name", ["System", "History", "Tools", "Chat_Template_Kwargs"])
+def test_optional_columns_keep_their_case_if_the_job_names_its_columns(tmp_path: Path, name: str) -> None:
+    (tmp_path / "a.csv").write_text(f"prompt,completion,{name}\na,b,c\n")
+    assert list(read(tmp_path)[0]) == ["prompt", "completion", name.lower()]
+    assert list(read(tmp_path, Columns(prompt="prompt", response="completion"))[0]) == ["prompt", "completion", name]
+
+
+def test_only_unused_columns_may_share_a_name(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("Q,A,text,text\na,b,c,d\n")
+    assert read(tmp_path, Columns(prompt="Q", response="A")) == [
+        {"Q": "a", "A": "b", "text": "c", "text (column 4)": "d"}
+    ]
+    with pytest.raises(ConfigurationError, match="line 1 has the column 'text' more than once"):
+        read(tmp_path, Columns(prompt="Q", response="text"))
+    (tmp_path / "a.jsonl").write_text('{"id": 1, "text": "a", "id": 2}')
+    assert read(tmp_path / "a.jsonl") == [{"id": 2, "text": "a"}]
 
 
 def test_a_space_after_each_delimiter_is_not_text(tmp_path: Path) -> None:
@@ -97,8 +128,9 @@ def test_quoted_code_in_a_tsv_file_may_have_tabs(tmp_path: Path) -> None:
         ("a.tsv", 'prompt\tcompletion\na\t"Hamlet" is a play\n', "line 2 has a quotation mark"),
         ("a.tsv", 'prompt\tcompletion\na\t"Who\nb\t4\nc\t27"\n', "line 2 .* join the rows up to line 4"),
         ("a.csv", 'prompt,completion\na,b\nc,"open\nd,e\n', "line 3 has a quotation mark"),
-        ("a.csv", "问题,答案,问题,答案\na,b,c,d\n", "line 1 has the column '问题' more than once"),
+        ("a.csv", "prompt,completion,prompt\na,b,c\n", "line 1 has the column 'prompt' more than once"),
         ("a.csv", "prompt,Completion,COMPLETION\na,b,c\n", "line 1 has the column 'completion' more than once"),
+        ("a.csv", "prompt,completion\na,b,c\n", "line 2 has 3 cells, but the header has 2"),
         ("a.jsonl", '{"text": "a", "text": "b"}', "line 1 has the key 'text' more than once"),
         ("a.json", json.dumps({"train": RECORDS, "test": RECORDS}), "below the keys 'train', 'test'"),
         ("a.json", '{\n"data": [\n{"text": "a"}\n{"text": "b"}]}', "line 4 is not valid JSON"),
@@ -128,9 +160,40 @@ def test_a_cell_without_certain_text_is_refused_if_it_is_learned(tmp_path: Path,
         read(save_workbook(tmp_path / "a.xlsx", data=[["text"], [value]]))
 
 
+def test_a_date_in_a_chinese_format_is_not_read_as_its_number(tmp_path: Path) -> None:
+    file = save_workbook(tmp_path / "a.xlsx", data=[["text"], [datetime.date(2024, 1, 2)]])
+    with pytest.raises(ConfigurationError, match="row 2 has a date"):
+        read(edit_workbook(file, '<xf numFmtId="164"', '<xf numFmtId="31"'))
+
+
+@pytest.mark.parametrize("hidden", [(), (2,), (3,)])
+def test_a_merged_record_counts_once(tmp_path: Path, hidden: tuple[int, ...]) -> None:
+    rows = [["prompt", "completion", "tag"], ["a", "b", "x"], [None, None, "y"], [None, None, "z"], ["a", "b"], [None]]
+    records = read(save_workbook(tmp_path / "a.xlsx", "A2:A4 B2:B4 A5:A6 B5:B6", hidden, data=rows))
+    assert [(record["prompt"], record["completion"]) for record in records] == [("a", "b")] * 2
+
+
+def test_hidden_rows_are_left_out_with_a_note(tmp_path: Path) -> None:
+    notes: list[str] = []
+    file = save_workbook(tmp_path / "a.xlsx", hidden=(3, 4, 6), data=[["text"], ["a"], ["b"], ["c"], ["d"]])
+    assert read(file, notes=notes) == [{"text": "a"}, {"text": "d"}]
+    assert notes == [f"{file} sheet 'data' row 3 is hidden, so it is left out (2 hidden rows in all)"]
+
+
+def test_the_gaps_before_distant_cells_are_not_filled(tmp_path: Path) -> None:
+    far = '<row r="2000000000"><c r="A2000000000"><v>1</v></c><c r="XFD2000000000"><v>2</v></c></row></sheetData>'
+    file = edit_workbook(
+        save_workbook(tmp_path / "a.xlsx", data=[["text"], ["a"]]), "</row></sheetData>", "</row>" + far
+    )
+    assert read(file) == [{"text": "a"}, {"text": "1", "column 16384": "2"}]
+
+
 def test_ambiguous_and_large_workbooks_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = save_workbook(tmp_path / "a.xlsx", train=[["text"], ["a"]], test=[["text"], ["b"]])
     with pytest.raises(ConfigurationError, match="has records in the sheets 'train', 'test'"):
+        read(file)
+    monkeypatch.setattr(workbooks, "MAX_STYLE_BYTES", 100)
+    with pytest.raises(ConfigurationError, match=r"of styles in xl/styles\.xml, which is the limit"):
         read(file)
     monkeypatch.setattr(workbooks, "MAX_WORKBOOK_BYTES", file.stat().st_size + 1)
     with pytest.raises(ConfigurationError, match="when unpacked, which is the limit"):

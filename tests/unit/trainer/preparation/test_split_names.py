@@ -2,7 +2,7 @@
 
 import pytest
 
-from ciuic_trainer.preparation.split_names import find_evaluation_files
+from ciuic_trainer.preparation.split_names import find_evaluation_files, find_plain_evaluation_files
 
 
 @pytest.mark.parametrize(
@@ -19,6 +19,10 @@ from ciuic_trainer.preparation.split_names import find_evaluation_files
         ("train.jsonl blood_test_qa.jsonl dev_ops.jsonl latest.jsonl contest.jsonl train_val.jsonl", ""),
         ("xray.jsonl blood_test.jsonl unit_test_writing/a.jsonl", ""),
         ("dev.jsonl test.jsonl", ""),
+        ("train.jsonl validation_rules.jsonl", "test_v2.jsonl test_v3/a.jsonl val_processed.jsonl"),
+        ("chat.jsonl test_taking_tips.jsonl", ""),
+        ("医疗问答训练集.json 血液测试问答.json", "医疗问答测试集.json 医疗问答验证集.json"),
+        ("模型训练问答训练集.json", "test_v2.json 模型训练问答测试集.json"),
     ],
 )
 @pytest.mark.parametrize("directory", ["/test/data", "s3://bucket/dev/"])
@@ -26,6 +30,11 @@ def test_splits_are_told_from_subjects(directory, trained, left_out):
     prefix = directory.rstrip("/") + "/"
     names = [prefix + name for name in f"{trained} {left_out}".split()]
     assert find_evaluation_files(directory, names) == [prefix + name for name in left_out.split()]
+
+
+def test_the_selection_of_stored_runs_is_unchanged():
+    names = ["train.jsonl", "test.jsonl", "qa_val.jsonl", "test_v2.jsonl", "问答训练集.json", "问答测试集.json"]
+    assert find_plain_evaluation_files("d", [f"d/{name}" for name in names]) == ["d/qa_val.jsonl", "d/test.jsonl"]
 
 
 def test_pattern_selects_every_file_that_it_matches():
