@@ -18,7 +18,6 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import State
 from ciuic_api.terminal import remove_controls
 from ciuic_api.wire.agent_config import Attachment
-from ciuic_api.wire.messages import CheckpointUse
 from ciuic_cli.common.console import COMMAND_PREFIX, adapt_commands
 from ciuic_cli.views.progress import ProgressReporter
 from ciuic_operator.model.status import join_sentences
@@ -57,7 +56,7 @@ class ForegroundCommand:
         self._is_attached = is_attached
         self._protection = ""
         """The last line about protection."""
-        self._is_protection_final = self._relies_on_adapter = False
+        self._is_protection_final = self._relies_on_adapter = self._is_unprotected = False
         self._has_explained_end = False
         self._unresumed_attempt: int | None = None
 
@@ -133,13 +132,16 @@ class ForegroundCommand:
         if self._relies_on_adapter and use.stage and not use.adapter:  # Only a save shows what a resume would lose.
             self._relies_on_adapter = False
             self._say(messages.NO_LONGER_PROTECTED)
+        if use.adapter and self._is_unprotected:  # The first steps were those of a tuner or of another loop.
+            self._is_protection_final = False
         if self._is_protection_final or job.status.state is not State.RUNNING:
             return
         self._is_protection_final = runner.trained_attempt is not None
-        has_option = find_protection(job, CheckpointUse()) is not Protection.NONE or allows_all_restarts(job)
+        has_option = find_protection(job, use) is not Protection.NONE or allows_all_restarts(job)
         if self._is_protection_final or (has_option and use.running_seconds >= BELIEVED_TRAINING_SECONDS):
             line = messages.describe_protection(job, use, runner.shell_effect)
             self._relies_on_adapter = bool(use.adapter) and find_protection(job, use) is Protection.ADAPTER
+            self._is_unprotected = not has_option
         elif use.running_seconds >= UNSEEN_TRAINING_SECONDS:
             line = messages.NOT_PROTECTED_YET
         else:

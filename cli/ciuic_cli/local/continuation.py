@@ -191,6 +191,8 @@ def continue_recorded(job: Json, previous: RecordedJob, stored: StoredRun | None
         status = status.model_copy(
             update={"state": State.SUSPENDED, "success": None, "completion_time": None, "results_uri": None}
         )
+        if "path" not in old_checkpoint:  # The completion has freed the copies from which a checkpoint is restored.
+            status = status.model_copy(update={"last_checkpoint": None})
     _protect_original(previous, status, is_forced=is_forced)
 
     # Every start has a new agent, so the planner has no outdated pod to replace.

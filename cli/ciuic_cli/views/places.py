@@ -199,7 +199,8 @@ MACHINE = Place(
         " training.\n\nEach piped line is a separate question, and standard output then has only the answers.",
         "chat name": "Name of a run, or the ID or the directory of a model or an adapter.",
         "run": "Run a command or a job file in the foreground, and restart it after a crash or a hang.\n\nCtrl+C stops"
-        " it, and the same command with the run's --name continues it. The exit code is that of the command.",
+        " it, and the same command with the run's --name continues it. The exit code is that of the command, or 99"
+        " if the run was complete before, so that nothing was run.",
         "run command": "The command to run, after --.",
         "run --gpus": "Start the command once for each of this many GPUs, or with 0 once on the CPU (default: run it as"
         " it is typed).",

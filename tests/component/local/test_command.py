@@ -109,6 +109,9 @@ def test_killed_runner_costs_no_restart_and_an_edit_needs_consent(project: Path)
     assert "starting from 3\n" in continued.stdout
     assert (run.job.state, run.job.restarts.total) == (State.COMPLETE, 0)
 
+    again = call(project, "run", "--resume", "job", *TRAIN, "--edited")
+    assert again.returncode == 0 and "Starting run job again" in again.stdout and "missing" not in again.stdout
+
 
 @pytest.mark.parametrize(
     ("line", "number", "options"),

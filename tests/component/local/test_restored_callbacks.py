@@ -87,6 +87,40 @@ def test_backbone_finetuning_ends_as_without_a_kill(tmp_path: Path, kills: list[
     assert torch.load(checkpoint, weights_only=True)["global_step"] == 20
 
 
+TUNED = """
+import os, pathlib, time, lightning, torch
+from lightning.pytorch.tuner import Tuner
+
+class Net(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer, self.lr = torch.nn.Linear(1, 1), 0.1
+    def training_step(self, batch):
+        if is_tuned and self.global_step == 25 and not pathlib.Path("killed").exists():
+            pathlib.Path("killed").touch()
+            os.kill(os.getpid(), 9)
+        time.sleep(0.1)
+        return self.layer(batch).square().mean()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=self.lr)
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(torch.arange(10.0)[:, None] / 10)
+
+is_tuned, net, trainer = False, Net(), lightning.Trainer(max_epochs=4, logger=False, enable_progress_bar=False)
+Tuner(trainer).lr_find(net, num_training=30, early_stop_threshold=None)
+is_tuned, net.lr = True, 0.02 if pathlib.Path("killed").exists() else 0.01
+trainer.fit(net)
+print("ended with", trainer.optimizers[0].param_groups[0]["lr"])
+"""
+
+
+@pytest.mark.suite("frameworks")
+def test_training_after_a_tuner_is_called_protected_and_keeps_its_rate(tmp_path: Path) -> None:
+    job = call(tmp_path, "run", "--", str(environments.install("lightning") / "bin/python"), "-c", TUNED)
+    assert job.returncode == 0 and "ended with 0.01\n" in job.stdout, job.stdout
+    assert "Protected from" in job.stdout.rpartition("Not protected")[2], job.stdout
+
+
 @pytest.mark.suite("frameworks")
 def test_finished_lightning_training_gets_its_state_back(tmp_path: Path) -> None:
     assert call(tmp_path, "run", "--name", "job", "--", *build_command("lightning", 1), "end").returncode != 0

@@ -23,8 +23,8 @@ def refuse_overridden_edit(world: World) -> Plan | None:
     cause = f"The script now trains with {change}, but its checkpoint is of the earlier training."
     if world.is_attended:
         remedy = (
-            "To start from step 0 with the change, use --name NEW_NAME. To continue with the checkpoint's weights and"
-            f" learning rate, undo the change or add --resume {job.name}."
+            "To start from step 0 with the change, use --name NEW_NAME and another output directory. To continue with"
+            f" the checkpoint's weights and learning rate, undo the change or add --resume {job.name}."
         )
     else:
         new_run, same_run = suggest_run_choices(job.namespace, job.name)

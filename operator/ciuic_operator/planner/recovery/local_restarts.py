@@ -160,9 +160,9 @@ def refuse_restart(world: World, status: JobStatus, fault: Fault) -> Plan | None
         use = get_checkpoint_use(world)
         if use.other_training:
             cause = f"{use.other_training} It was ended before its first update."
-            remedy = "Give it the earlier directory and settings again, or start the new training as another run."
+            remedy = "Undo the change, or start a new training with --name NEW_NAME and an output directory of its own."
         if use.has_other_facts:
-            remedy = f"{SEED_ADVICE} Start a new training as another run."
+            remedy = f"{remedy} {SEED_ADVICE}"
         fault = Fault(reason=Reason.RESUME_FAILED, slot=None, cause=cause, remedy=remedy)
         notice = fault.to_notice()
     return fail_job(world, record_failure(world, status, fault), fault.reason, notice)

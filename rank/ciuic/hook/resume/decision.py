@@ -30,7 +30,7 @@ from ..observations.paths import is_below, resolve
 from ..observations.record import Record
 from ..observations.stages import Stages
 from ..patching import guarded, log
-from .training_changes import Author
+from .training_changes import OTHER_SETTINGS, Author
 from .training_stages import NewStage, describe_other_training
 
 MAX_LEARNING_RATES = 8
@@ -58,7 +58,7 @@ class Resume:
         self._displaced: TrainingStage | None = None
         """The unfinished stage in whose place the running one is about to train."""
         self._difference = ""
-        """How the running stage differs in its facts from the one whose checkpoint it would have been given."""
+        """How the running stage differs from the one whose checkpoint it would have been given."""
         self._checks_rate = False
         """Whether the running stage continues one for the script whose learning rates it must have."""
         self._is_rate_tuned = False
@@ -153,7 +153,11 @@ class Resume:
     def check_other_training(self, new: NewStage, requested: object) -> None:
         """Remember the unfinished stage that a new one displaces, and report it now if their directories differ."""
         self._displaced = displaced = new.find_displaced_stage() if self.obstacle is None else None
-        if displaced is None or new.stage.directory == displaced.directory:
+        if displaced is None:
+            return
+        if new.stage.directory == displaced.directory:
+            if not self._difference and new.has_place_of(displaced):
+                self._difference = OTHER_SETTINGS
             return
         paths = [path for path in (displaced.directory, displaced.checkpoint) if path]
         if isinstance(requested, (str, os.PathLike)) and is_below(resolve(requested), paths):
@@ -212,7 +216,7 @@ class Resume:
         self.refuse_to_start_over()
         remedy = "It starts over. To let it continue, give each start the same output directory and settings."
         if self._difference:
-            remedy = "It starts over. To let it continue, give each start the same model and data."
+            remedy = "It starts over. To let it continue, give each start the same model, data and settings."
         self._findings.add(Finding(cause, remedy, affects_resume=True))
         self._stages.mark_abandoned(displaced)
 

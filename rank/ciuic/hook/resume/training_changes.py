@@ -23,6 +23,8 @@ from pathlib import Path
 from ciuic.ipc.checkpoint_directory import Briefing, TrainingFacts, TrainingStage
 from ciuic.protocol.variables import DIRECTORY_ENV
 
+OTHER_SETTINGS = "other settings, such as the learning rate, the number of records or the trainable parameters"
+
 
 class Author(enum.Enum):
     """Who is responsible if a stage differs from the one that it continues."""
@@ -70,7 +72,7 @@ def describe_difference(saved: TrainingStage, stage: TrainingStage, author: Auth
     if _differ(old.data_digest, new.data_digest):
         return "other data"
     if author is Author.EDIT and saved.checksum != stage.checksum:
-        return "other settings, such as the learning rate, the number of records or the trainable parameters"
+        return OTHER_SETTINGS
     return ""
 
 

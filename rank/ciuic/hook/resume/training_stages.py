@@ -204,14 +204,19 @@ class NewStage:
         ):
             return None
         last = restored[-1]
-        # In a directory that stages share, such as those of a sweep, another setting means another stage.
-        is_shared = any(earlier.directory == last.directory for earlier in restored[:-1] if earlier.directory)
-        is_same_place = self._location in (None, records.mask_timestamps(last.directory or "")) and not is_shared
-        is_same_framework = last.framework in (self.stage.framework, "")
-        is_edited = last.origin != self.stage.origin  # Otherwise the script has drawn new values, as a search does.
-        if last.checkpoint == requested or (is_edited and is_same_place and is_same_framework):
-            return last
-        return None
+        # Without an edit or the user's word, the script has drawn new values, as a search does.
+        is_wanted = last.origin != self.stage.origin or self._briefing.accepts_changes
+        return last if last.checkpoint == requested or (is_wanted and self.has_place_of(last)) else None
+
+    def has_place_of(self, saved: TrainingStage) -> bool:
+        """Return whether only its settings tell this stage from a restored one.
+
+        In a directory that stages share, such as those of a sweep, another setting means another stage.
+        """
+        others = [other for other in self._briefing.stages if other is not saved and other.directory]
+        is_shared = any(other.directory == saved.directory for other in others)
+        is_same_place = self._location in (None, records.mask_timestamps(saved.directory or "")) and not is_shared
+        return is_same_place and saved.framework in (self.stage.framework, "")
 
     def find_resume_obstacle(self, begun: Sequence[TrainingStage]) -> CauseAndRemedy | None:
         """Return why no checkpoint of this stage is ever loaded for the script.

@@ -148,6 +148,16 @@ def test_edit_that_the_checkpoint_would_override_is_refused_until_it_is_undone_o
     assert job.train(**change, **EDITED) == 4
 
 
+@pytest.mark.parametrize("place", [{}, {"project": "/project"}])
+def test_setting_that_a_file_has_changed_is_named_and_can_be_accepted(job, place):
+    job.train(**place)
+    with pytest.raises(SystemExit):
+        job.train(setting=1, must_resume=True, **place)
+    assert job.seen.has_other_facts and "the learning rate" in job.seen.other_training
+    assert job.train(setting=1, accepts_changes=True, **place) == 1
+    assert job.train(setting=1, **place) == 3
+
+
 def test_edit_of_a_finished_stage_is_refused_if_a_later_checkpoint_would_replace_its_result(job):
     job.train(finishes=True)
     job.train(out="second")
