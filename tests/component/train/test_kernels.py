@@ -185,15 +185,17 @@ def measure_loss_error() -> float:
     """Return the largest error in the loss and gradient of confident predictions, compared with fp64."""
     import torch
 
-    from ciuic_trainer.kernels.chunked_loss import compute_token_losses
+    from ciuic_trainer.kernels.chunked_loss import compute_losses_and_gradient, compute_token_losses
 
     logits = torch.randn(4, 129_280, generator=torch.Generator().manual_seed(0))
     logits[:, 0] = 18
     labels = torch.tensor([0, 1, -100, 2])
     expected = torch.nn.functional.cross_entropy(logits.requires_grad_().double(), labels, reduction="none")
-    errors = compute_token_losses(logits, labels) - expected
-    (gradient_errors,) = torch.autograd.grad(errors.sum(), logits)
-    return max(errors.abs().max().item(), gradient_errors.abs().max().item())
+    losses = compute_token_losses(logits, labels)
+    references = (expected, *torch.autograd.grad(expected.sum(), logits))
+    plain = (losses, *torch.autograd.grad(losses.sum(), logits))
+    in_one_pass = compute_losses_and_gradient(logits.detach().clone(), labels, torch.ones(()))
+    return max((a - b).abs().max().item() for a, b in zip(plain + in_one_pass, references * 2, strict=True))
 
 
 def test_loss_includes_the_smallest_probabilities(context: ForkServerContext) -> None:

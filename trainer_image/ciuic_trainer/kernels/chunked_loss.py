@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch.nn.functional import nll_loss
 
+from ciuic_trainer.data.batch import IGNORED_LABEL
 from ciuic_trainer.engine.adapter import Engine, TensorFunction
 
 from .checks import UnavailableError, require_close
@@ -34,8 +35,8 @@ class _ChunkedLoss:
     expected_gradient: torch.Tensor
     """The fp32 scalar that the backward pass is expected to bring as the gradient of the summed loss."""
 
-    def compute_token_losses(self, hidden: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        return compute_token_losses(self.transform(self.project(hidden)), labels)
+    def compute_logits(self, hidden: torch.Tensor) -> torch.Tensor:
+        return self.transform(self.project(hidden))
 
     def list_chunks(self, tokens: int) -> list[slice]:
         return [slice(start, start + self.chunk_tokens) for start in range(0, tokens, self.chunk_tokens)]
@@ -51,6 +52,25 @@ def compute_token_losses(logits: torch.Tensor, labels: torch.Tensor) -> torch.Te
         values = log_probabilities.data
         values -= values.exp().sum(dim=1, keepdim=True).log()
     return nll_loss(log_probabilities, labels, reduction="none")
+
+
+@torch.no_grad()
+def compute_losses_and_gradient(
+    logits: torch.Tensor, labels: torch.Tensor, factor: torch.Tensor
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return `compute_token_losses`, and the gradient of their sum times `factor`, which overwrites the logits.
+
+    Autograd would allocate and fill two more fp32 tensors of the size of the logits.
+    """
+    has_label = (labels != IGNORED_LABEL).unsqueeze(1)
+    targets = labels.clamp(min=0).unsqueeze(1)
+    log_probabilities = logits.log_softmax(dim=1, dtype=torch.float32)
+    target_log_probabilities = log_probabilities.gather(1, targets)
+    probabilities = log_probabilities.exp_()
+    totals = probabilities.sum(dim=1, keepdim=True)  # These differ from 1 by the rounding of log_softmax.
+    losses = torch.where(has_label, totals.log() - target_log_probabilities, 0)
+    probabilities.scatter_(1, targets, probabilities.gather(1, targets) - totals)
+    return losses.squeeze(1), torch.mul(probabilities, has_label * factor / totals, out=logits.detach())
 
 
 def compute_cross_entropy(model: Any, labels: torch.Tensor, **inputs: Any) -> torch.Tensor:
@@ -72,7 +92,8 @@ def compute_cross_entropy(model: Any, labels: torch.Tensor, **inputs: Any) -> to
             total: torch.Tensor = _LossSum.apply(chunked, hidden, targets, *parameters)  # type: ignore[no-untyped-call, unused-ignore]
         else:
             chunks = chunked.list_chunks(len(targets))
-            total = torch.cat([chunked.compute_token_losses(hidden[rows], targets[rows]) for rows in chunks]).sum()
+            losses = [compute_token_losses(chunked.compute_logits(hidden[rows]), targets[rows]) for rows in chunks]
+            total = torch.cat(losses).sum()
         return total.view(1, 1, 1)
 
     with _replace_forward(chunked.head, compute_loss), _bypass_transform(module, chunked.head):
@@ -173,10 +194,9 @@ class _LossSum(torch.autograd.Function):
         def add_chunk(rows: slice) -> None:
             inputs = hidden[rows].detach().requires_grad_()
             with torch.enable_grad():
-                chunk_losses = loss.compute_token_losses(inputs, labels[rows])
-            losses[rows] = chunk_losses
-            gradient = loss.expected_gradient.expand_as(chunk_losses)
-            hidden_gradient[rows], *parts = torch.autograd.grad(chunk_losses, (inputs, *parameters), gradient)
+                logits = loss.compute_logits(inputs)
+            losses[rows], gradient = compute_losses_and_gradient(logits, labels[rows], loss.expected_gradient)
+            hidden_gradient[rows], *parts = torch.autograd.grad(logits, (inputs, *parameters), gradient)
             for total, part in zip(sums, parts, strict=True):
                 total.add_(part)
 
