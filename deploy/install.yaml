@@ -718,11 +718,12 @@ spec:
                     x-kubernetes-int-or-string: true
                   activationCheckpointing:
                     type: string
-                    description: Whether each layer is computed again in the backward pass, which saves memory and adds about
+                    description: 'Whether layers are computed again in the backward pass, which saves memory and adds up to
                       a third to the computation. With `Disabled`, a rank keeps the activations and gathered weights of all
-                      layers. `Auto` selects `Disabled` at each start if the memory estimate allows it. If omitted, that also
-                      needs a DeepSeek-V2, V3, Llama, Mistral or Qwen model, and room for twice the estimated activations.
-                      The setting does not affect the results or the checkpoints.
+                      layers. With `Auto`, the free memory decides: one rank, or ZeRO stage 1 or 2, recomputes only as many
+                      layers as a step needs, and other jobs recompute all or none. After an out-of-memory error, all layers
+                      are recomputed. If omitted, this is `Auto` for a DeepSeek-V2, V3, Llama, Mistral or Qwen model, and
+                      otherwise `Always`. The setting does not affect the results or the checkpoints.'
                     enum:
                     - Always
                     - Disabled
@@ -2649,6 +2650,8 @@ spec:
                     description: The kind of event that the job is waiting for. `message` has the details.
                     enum:
                     - Queue
+                    - Job
+                    - NewJob
                     - Resumption
                     - Intervention
                     - Admission
@@ -2671,8 +2674,8 @@ spec:
                     format: date-time
                   deadline:
                     type: string
-                    description: When the operator escalates the wait and sends an alert, in RFC 3339 format. Absent for Queue
-                      and Resumption.
+                    description: When the operator escalates the wait and sends an alert, in RFC 3339 format. Absent for Queue,
+                      Job, NewJob and Resumption.
                     format: date-time
               attempt:
                 type: integer

@@ -7,7 +7,7 @@ from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.memory_estimate import MemoryBudget, find_memory_error, find_memory_warning, resolve_auto_sizes
 from ciuic_api.training.snapshot_layout import REPLICA_BUFFERS, SnapshotLayout
-from ciuic_api.training.spec import Training
+from ciuic_api.training.spec import ActivationCheckpointing, Training
 from ciuic_store.snapshots.memory_tier import REPLICAS, MemoryTier
 from ciuic_trainer.checkpoints.state import read_run_metadata
 from ciuic_trainer.data.dataset import Split, TokenFiles, max_sequence_length
@@ -25,6 +25,8 @@ def fit_to_memory(
 
     Raises ConfigurationError if the training state alone does not fit.
     """
+    if env.has_lacked_memory and training.activation_checkpointing is not ActivationCheckpointing.DISABLED:
+        training = training.model_copy(update={"activation_checkpointing": ActivationCheckpointing.ALWAYS})
     # The data cursor in a checkpoint is only valid for the same sequence length.
     if training.sequence_length == "Auto" and env.restore is not None:
         saved_length = read_run_metadata(env, env.restore).sequence_length

@@ -42,17 +42,21 @@ def measure_available_memory(device: Device, env: RankEnv, training: Training) -
 
     All ranks must call this.
     """
-    host = cgroup_memory.measure_capacity_bytes(env.memory_limit_bytes) // env.local_world_size
-    safe = min(host, int(NODE_MEMORY_FRACTION * psutil.virtual_memory().total) // env.local_world_size)
+    capacity = cgroup_memory.measure_capacity_bytes(env.memory_limit_bytes)
+    node = psutil.virtual_memory()
+    host = capacity // env.local_world_size
+    safe = min(host, int(NODE_MEMORY_FRACTION * node.total) // env.local_world_size)
+    host_free = max(0, min(node.available, capacity - cgroup_memory.read_memory_stats().used_bytes))
+    host_free //= env.local_world_size
     file_bytes = estimate_file_bytes(training, env.world_size) * env.local_world_size
     room_bytes = measure_disk_room(
         env.snapshot_disk_dir, env.disk_limit_bytes, file_bytes, margin_fraction=env.disk_margin_fraction
     )
     disk = room_bytes // env.local_world_size
     free, total = (0, 0) if device.is_cpu else device.module.mem_get_info()
-    minimum_bytes = torch.tensor([host, safe, free, total, disk], device=device.torch)
+    minimum_bytes = torch.tensor([host, safe, host_free, free, total, disk], device=device.torch)
     torch.distributed.all_reduce(minimum_bytes, op=torch.distributed.ReduceOp.MIN)
-    on_host, safe, free, total, on_disk = minimum_bytes.tolist()
+    on_host, safe, host_free, free, total, on_disk = minimum_bytes.tolist()
     snapshots = None
     if env.saves_state:
         volume_bytes = env.memory_tier_bytes // env.local_world_size if env.memory_tier_bytes else None
@@ -61,6 +65,7 @@ def measure_available_memory(device: Device, env: RankEnv, training: Training) -
         )
     return MemoryBudget(
         host=on_host,
+        host_in_use=on_host - host_free,
         device=None if device.is_cpu else total,
         device_in_use=total - free,
         dense_mask=not (device.has_varlen_attention and has_kernel()),

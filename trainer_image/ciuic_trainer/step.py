@@ -29,6 +29,7 @@ from ciuic_trainer.model.build import compute_loss_sum
 from ciuic_trainer.model.moe_balance import ExpertBalance, ExpertLoad
 from ciuic_trainer.optim.guards import StepHealth
 from ciuic_trainer.optim.step_hook import OptimizerStepHook
+from ciuic_trainer.recomputation import Recomputation
 
 StepClassifier = Callable[[float, float], StepHealth]
 """Classifies a training step, given its loss and gradient norm."""
@@ -49,6 +50,7 @@ class StepResult:
     """The number of micro-steps at the job's full size. A shrunk elastic job runs more, and packed records may need
     fewer."""
     layout: StepLayout
+    recomputed_layers: int
     micro_losses: torch.Tensor
     """The token-summed loss of each of this rank's micro-batches, of shape (micro-batches,)."""
     bad_gradient: str | None
@@ -76,6 +78,7 @@ class Stepper:
     compute_timer: ComputeTimer
     balance: ExpertBalance
     packer: Packer
+    recomputation: Recomputation
     training: Training
     env: RankEnv
     device: Device
@@ -94,6 +97,7 @@ class Stepper:
         data_seconds = time.perf_counter() - start_time
         labels = self._count_labels(batches, layout)
 
+        recomputed_layers = self.recomputation.prepare_step(layout.largest_pass)
         micro_losses = self._accumulate_gradients(batches, layout, labels)
 
         # One collective sums the loss and the votes, so all ranks stop or save after the same step.
@@ -118,6 +122,7 @@ class Stepper:
             saves=SaveVote(snapshots == self.env.world_size, uploads == self.env.world_size),
             micro_steps=math.ceil(samples / self.samples_per_step(1)),
             layout=layout,
+            recomputed_layers=recomputed_layers,
             micro_losses=micro_losses,
             bad_gradient=self.step_hook.bad_gradient,
             load=load,

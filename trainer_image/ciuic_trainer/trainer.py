@@ -42,7 +42,7 @@ from ciuic_api.plurals import format_count
 from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
 from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.training.defaults import OVERLONG_RECORDS, QUANTIZE
-from ciuic_api.training.memory_estimate import Estimate
+from ciuic_api.training.memory_estimate import Estimate, estimate_step
 from ciuic_api.training.snapshot_layout import BUFFERS, estimate_shard_bytes
 from ciuic_api.training.spec import RankWeightsMode, Training
 from ciuic_api.wire.messages import WarningReason
@@ -104,6 +104,7 @@ from .engine_builder import build_engine
 from .kernels.selection import enable_kernels
 from .model import document_mask
 from .model.quantized import require_quantization
+from .recomputation import Recomputation
 from .room import require_room
 from .step import Stepper, StepResult
 from .storage import find_run_directory
@@ -296,14 +297,16 @@ class Trainer:
         budget = measure_available_memory(self.device, self.env, training)
         self.training: Training = fit_to_memory(training, self.sources, env, budget, partial(self._warn, "MemoryLow"))
         needed = budget.estimate(self.training, env.world_size)
-        self.estimated_memory_bytes = needed.device
-        self._log_memory_estimate(needed)
+        self.budget = budget
+        with_full_rows = estimate_step(self.training, env.world_size, budget)
+        self.estimated_memory_bytes = with_full_rows.device
+        self._log_memory_estimate(with_full_rows)
         layout = budget.place_snapshots(needed)
         self.snapshot_buffers: int = BUFFERS
         if layout is None:
             return
         self.snapshot_buffers = layout.buffers
-        host_bytes = budget.sum_host_bytes(needed) + layout.memory_bytes
+        host_bytes = budget.sum_host_bytes(with_full_rows) + layout.memory_bytes
         self.log.detail(
             f"host memory: about {format_bytes(host_bytes)} of {format_bytes(budget.host)} per rank, with {layout}"
         )
@@ -432,6 +435,7 @@ class Trainer:
             compute_timer=compute_timer,
             balance=balance,
             packer=packer,
+            recomputation=Recomputation(self.engine.module, self.training, self.env.world_size, self.budget),
             training=self.training,
             env=self.env,
             device=self.device,
@@ -633,6 +637,7 @@ class Trainer:
             f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()},"
             f" sequence length {training.get_sequence_length()}"
             f" and activationCheckpointing: {training.activation_checkpointing}"
+            f" (full rows recompute {memory.recomputed_layers} of {training.model.dimensions().layers} layers)"
         )
 
     def _log_start(self) -> None:
@@ -701,6 +706,7 @@ class Trainer:
             learning_rate=rates.highest,
             learning_rate_lowest=rates.lowest,
             micro_steps=count,
+            recomputed_layers=result.recomputed_layers,
             positions=[part.positions for part in result.layout.list_micro_batches(self.env.rank)],
             gradient_norm=result.gradient_norm,
             applied=result.applied,

@@ -422,6 +422,7 @@ class Launcher:
                 restore=directive.restore.checkpoint if directive.restore else None,
                 skips=_find_link(directive).skipped_samples,
                 rolls_back=directive.rolls_back,
+                has_lacked_memory=directive.has_lacked_memory,
                 checkpoint_every_steps=config.checkpoint_every_steps,
                 memory_every_steps=config.memory_every_steps,
                 accelerator=config.accelerator,

@@ -41,7 +41,7 @@ MAX_UPLOADED_SLOTS = 4096
 MAX_EXCLUDED_NODES = 8
 MAX_SIGNALED_NODES = 24
 """These constants limit the lists in the status. The API server rejects the whole status if a list is too long."""
-MAX_FAILURE_HISTORY = 20
+MAX_FAILURE_HISTORY = 21
 """The failure history holds the RECENT_FAILURES newest failures plus older ones that still count toward a limit."""
 
 

@@ -34,7 +34,7 @@ QUANTIZE = "lora.quantize"
 EVALUATION_BATCHES = 4
 """This applies if the table has no number of batches, and the job has no `eval.path` to read whole."""
 ACTIVATION_CHECKPOINTING = "activationCheckpointing"
-"""With None, each start decides by the free memory."""
+"""With None, the free memory decides."""
 MIN_BATCH_SIZE = 4
 MIN_EPOCH_STEPS = 50
 SAMPLES_PER_RANK = 8

@@ -1,4 +1,4 @@
-"""Estimates the peak memory of a rank before training starts.
+"""Estimates the peak memory of a rank, and chooses the `Auto` sizes and the recomputed layers with which it fits.
 
 The estimate models ZeRO-3. It excludes the internal buffers of collective and vendor libraries.
 """
@@ -33,6 +33,8 @@ LOADING_BYTES = 12
 """The host memory per element of the weight partition that is being loaded. FP8 values are scaled in three fp32
 tensors."""
 GRADIENT_BYTES = 4
+ADAPTERS_PER_LAYER = 8
+"""A DeepSeek layer has this many linear layers apart from its routed experts, and a Llama layer one fewer."""
 QUANTIZED_BYTES = 0.516
 """A weight in NF4 has 4 bits, and shares a quantized scale with 63 others."""
 MAX_LOGITS_PER_CHUNK = 2**26
@@ -44,8 +46,8 @@ USABLE_DEVICE_FRACTION = 0.9
 fragmentation."""
 USABLE_CPU_FRACTION = 0.8
 """The same for training on a CPU, where the rest must also hold the process itself."""
-DEFAULT_ACTIVATION_MARGIN = 2
-"""If activationCheckpointing is omitted, it is off only if this multiple of the estimated activations fits."""
+KEPT_ACTIVATION_MARGIN = 0.1
+"""The activations of a layer that is not recomputed count this much more, because their blocks fragment the memory."""
 HOST = {"device": "cpu"}
 DISK = {"device": "nvme", "nvme_path": "/cache"}
 OFFLOADS: tuple[dict[str, dict[str, str]], ...] = (
@@ -74,8 +76,11 @@ class Estimate:
     """The bytes for the unreduced gradients of the largest layer or the embedding, plus its gathered weights in stage
     3, plus one dequantized matrix."""
     activations: int
-    """The bytes for the saved inputs of all layers, plus the activations of one layer or of the loss. Without
-    activation checkpointing, this includes everything that the layers keep for the backward pass."""
+    """The bytes for the saved inputs of all layers, plus the activations of one layer or of the loss, plus what the
+    layers that are not recomputed keep for the backward pass."""
+    recomputed_layers: int
+    kept_layer: int
+    """The bytes that a layer adds to `activations` if it is not recomputed."""
     on_host: int
     """The bytes of weights, gradients and optimizer state that are offloaded to host memory. Gradients count twice,
     because accumulation and the optimizer use separate buffers."""
@@ -88,6 +93,11 @@ class Estimate:
     @property
     def device(self) -> int:
         return sum(self._parts().values())
+
+    def keep_layers(self, count: int) -> "Estimate":
+        """Return the estimate for a pass that recomputes `count` fewer layers."""
+        activations = self.activations + count * self.kept_layer
+        return replace(self, activations=activations, recomputed_layers=self.recomputed_layers - count)
 
     def __str__(self) -> str:
         parts = (f"{name} {format_bytes(size)}" for name, size in self._parts().items())
@@ -109,6 +119,8 @@ class MemoryBudget:
 
     host: int
     """The rank's share of the container's memory in bytes, for training and snapshots together."""
+    host_in_use: int = 0
+    """The bytes of `host` that are not free. They only limit the layers that keep their activations on a CPU."""
     device: int | None = None
     """The accelerator memory in bytes, or None if the rank trains on the CPU."""
     device_in_use: int = 0
@@ -118,9 +130,9 @@ class MemoryBudget:
     snapshots: SnapshotSpace | None = None
     """The other limits on snapshots, or None if the job takes none."""
 
-    def estimate(self, training: Training, world_size: int) -> Estimate:
+    def estimate(self, training: Training, world_size: int, tokens: int | None = None) -> Estimate:
         """Estimate the peak memory of one rank on this kind of device."""
-        return estimate_memory(training, world_size, cpu=self.cpu, dense_mask=self.dense_mask)
+        return estimate_memory(training, world_size, cpu=self.cpu, dense_mask=self.dense_mask, tokens=tokens)
 
     @property
     def cpu(self) -> bool:
@@ -145,6 +157,17 @@ class MemoryBudget:
         margin_bytes = self.snapshots.margin_bytes if self.snapshots else 0
         return max(0, self.host - margin_bytes - self.sum_host_bytes(needed))
 
+    def subtract_snapshots(self, needed: Estimate) -> "MemoryBudget":
+        """Return the memory that is left for training once the snapshots are placed next to `needed`."""
+        layout = self.place_snapshots(needed)
+        return replace(self, host=self.host - (layout.memory_bytes if layout else 0), snapshots=None)
+
+    def count_spare_bytes(self, needed: Estimate) -> int:
+        """Return the free memory of the rank's device that `needed` and the margin leave. It may be negative."""
+        if self.device is None:
+            return int(USABLE_CPU_FRACTION * (self.host - self.host_in_use)) - needed.device - needed.on_host
+        return int(USABLE_DEVICE_FRACTION * (self.device - self.device_in_use)) - needed.device
+
     def subtract_margin(self) -> "MemoryBudget":
         """Return the part of the memory that an estimate may fill."""
         if self.device is None:
@@ -163,10 +186,14 @@ class MemoryBudget:
         return " and ".join(exceeded)
 
 
-def estimate_memory(training: Training, world_size: int, *, cpu: bool, dense_mask: bool = False) -> Estimate:
+def estimate_memory(
+    training: Training, world_size: int, *, cpu: bool, dense_mask: bool = False, tokens: int | None = None
+) -> Estimate:
     """Estimate the peak memory of one rank. The DeepSpeed overrides must already be applied to `training`.
 
     Set `dense_mask` for an accelerator without the variable-length kernel. Only some models then need a mask.
+    `tokens` is the size of the pass, by default the largest possible one. Every layer counts as recomputed unless
+    activation checkpointing is `Disabled`.
     """
     model = training.model.dimensions(training.expert_parallel)
     config = training.deepspeed_config()
@@ -210,7 +237,10 @@ def estimate_memory(training: Training, world_size: int, *, cpu: bool, dense_mas
     largest_gradient = min(model.largest_weight, trainable)
     reduction_bytes = 4 if config.settings.communication_data_type == "fp32" else 2
     lacks_kernel = training.document_masking and (cpu or dense_mask or is_fp32 or training.deterministic)
-    peak_parameters, activations = _estimate_pass(training, element_bytes, lacks_kernel=lacks_kernel, cpu=cpu)
+    tokens = tokens or count_micro_batch_tokens(training)
+    peak_parameters, activations, kept_layer = _estimate_pass(
+        training, tokens, element_bytes, lacks_kernel=lacks_kernel, cpu=cpu
+    )
     gathered = min(peak_parameters, trainable) * element_bytes
     is_remote = world_size > 1 or zero.offload_param.device is not OffloadDevice.NONE
     if is_remote and not keeps_weights_gathered(training, world_size):
@@ -220,18 +250,22 @@ def estimate_memory(training: Training, world_size: int, *, cpu: bool, dense_mas
     host_overhead = PROCESS_BYTES
     if training.model.pretrained is not None:
         host_overhead += LOADING_BYTES * model.largest_weight // world_size
-    return Estimate(
+    needed = Estimate(
         weights=weights,
         gradients=gradients,
         optimizer=optimizer,
         buckets=(bucket + max(bucket, largest_gradient)) * reduction_bytes,
         gathered=gathered,
         activations=activations,
+        recomputed_layers=model.layers,
+        kept_layer=kept_layer,
         on_host=on_host,
         on_disk=on_disk,
         host_overhead=0 if cpu else host_overhead,
         shard=estimate_shard_bytes(trainable, world_size),
     )
+    is_off = training.activation_checkpointing is ActivationCheckpointing.DISABLED
+    return needed.keep_layers(model.layers) if is_off else needed
 
 
 def estimate_file_bytes(training: Training, world_size: int) -> int:
@@ -249,18 +283,21 @@ def _needs_mask_without_kernel(training: Training) -> bool:
     return has_window or not training.model.has_known_layers()
 
 
-def _estimate_pass(training: Training, element_bytes: int, *, lacks_kernel: bool, cpu: bool) -> tuple[int, int]:
-    """Return the number of parameters that are in use at the peak of a pass, and `Estimate.activations`.
+def _estimate_pass(
+    training: Training, tokens: int, element_bytes: int, *, lacks_kernel: bool, cpu: bool
+) -> tuple[int, int, int]:
+    """Return the parameters that are in use at the peak of a pass that recomputes every layer, the bytes of its
+    activations, and `Estimate.kept_layer`.
 
     The backward pass peaks in the largest layer or in the loss.
     """
     model = training.model.dimensions(training.expert_parallel)
-    tokens = count_micro_batch_tokens(training)
     embedding = model.vocabulary_size * model.hidden_size
-    layer = 2 * element_bytes * tokens * model.layer_activations
+    saved = tokens * (element_bytes * model.layer_activations + _estimate_adapter_bytes(training, element_bytes, cpu))
     if lacks_kernel and not training.model.get_preset():  # Latent attention has keys and values for all heads anyway.
         # Attention for each document repeats the keys and the values for all heads, and copies its output.
-        layer += 3 * element_bytes * tokens * model.hidden_size
+        saved += 3 * element_bytes * tokens * model.query_size
+    layer = saved + element_bytes * tokens * model.layer_gradients
     loss = estimate_logits_bytes(min(tokens * model.vocabulary_size, MAX_LOGITS_PER_CHUNK), element_bytes)
     if training.lora is None and tokens * model.vocabulary_size > MAX_LOGITS_PER_CHUNK:
         loss += embedding * GRADIENT_BYTES  # The head's gradient is summed over the chunks in fp32.
@@ -274,22 +311,35 @@ def _estimate_pass(training: Training, element_bytes: int, *, lacks_kernel: bool
     layer_inputs = tokens * model.layers * model.hidden_size * element_bytes
     has_mask = lacks_kernel and _needs_mask_without_kernel(training)
     mask = estimate_mask_bytes(training, element_bytes) if has_mask else 0
-    kept = _estimate_kept_bytes(training, element_bytes, layer + mask, cpu=cpu)
-    return peak_parameters, layer_inputs + peak + mask + kept
+    kept = saved + mask + _estimate_other_kept_bytes(training, tokens, element_bytes, cpu=cpu)
+    return peak_parameters, layer_inputs + peak + mask, math.ceil((1 + KEPT_ACTIVATION_MARGIN) * kept)
 
 
-def _estimate_kept_bytes(training: Training, element_bytes: int, layer_bytes: int, *, cpu: bool) -> int:
-    """Return the memory that activation checkpointing would save, or 0 if it is on or not resolved yet."""
-    if training.activation_checkpointing is not ActivationCheckpointing.DISABLED:
+def _estimate_adapter_bytes(training: Training, element_bytes: int, cpu: bool) -> int:
+    """Return the bytes per token that the adapters of one layer save for the backward pass."""
+    if training.lora is None:
         return 0
+    size_bytes = ADAPTERS_PER_LAYER * training.lora.get_rank() * element_bytes
+    if training.lora.dropout:
+        model = training.model.dimensions()
+        size_bytes += model.linear_inputs * (element_bytes if cpu else 1)  # Only accelerators have a boolean mask.
+        # Adapters that have shared an input, with each other or with the attention, now each save their own.
+        size_bytes += (3 * model.hidden_size + model.query_size) * element_bytes
+    return size_bytes
+
+
+def _estimate_other_kept_bytes(training: Training, tokens: int, element_bytes: int, *, cpu: bool) -> int:
+    """Return the bytes that a layer keeps apart from its usual activations, if it is not recomputed."""
     model = training.model.dimensions(training.expert_parallel)
+    size_bytes = 0
     if cpu and training.model.get_preset() and not training.document_masking:
         # transformers' own latent attention has no fused kernel on CPUs, so its scores are kept.
-        scores = count_micro_batch_tokens(training) * training.get_sequence_length()
-        layer_bytes += scores * training.model.architecture().num_attention_heads * 4
+        size_bytes += tokens * training.get_sequence_length() * training.model.architecture().num_attention_heads * 4
     if _needs_partitioned_weights(training):  # Autograd keeps views of the gathered weights, so ZeRO cannot free them.
-        layer_bytes += model.layer_parameters * element_bytes
-    return model.layers * layer_bytes
+        size_bytes += model.layer_parameters * element_bytes
+    if training.linear_precision.fp32:  # Any linear layer may be selected, and then keeps fp32 copies.
+        size_bytes += 4 * (model.linear_parameters // model.layers + tokens * model.linear_inputs)
+    return size_bytes
 
 
 def count_micro_batch_tokens(training: Training) -> int:
@@ -332,12 +382,11 @@ def resolve_auto_sizes(training: Training, world_size: int, budget: MemoryBudget
     """Replace `Auto` sequence length and micro-batch size with the largest values that fit in memory.
 
     Then resolve `Auto` or omitted activation checkpointing. It comes last, so that it cannot change the sizes and thus
-    the results. `longest` is the longest sequence, in tokens, that the data can provide.
+    the results. It is `Auto` in the result if `estimate_step` decides for each step.
+    `longest` is the longest sequence, in tokens, that the data can provide.
     """
     # Larger sizes must not push the snapshots out of memory, so these are placed next to the smallest sizes first.
-    layout = budget.place_snapshots(budget.estimate(training, world_size))
-    snapshot_bytes = layout.memory_bytes if layout else 0
-    budget = replace(budget, host=budget.host - snapshot_bytes, snapshots=None)
+    budget = budget.subtract_snapshots(budget.estimate(training, world_size))
     if training.sequence_length == "Auto":
         lengths = _candidate_lengths(min(longest, training.model.max_sequence_length()))
         training = _select_first_fit(
@@ -350,23 +399,36 @@ def resolve_auto_sizes(training: Training, world_size: int, budget: MemoryBudget
             [_regroup_batches(training, micro_steps) for micro_steps in divisors], world_size, budget
         )
     if training.activation_checkpointing in (None, ActivationCheckpointing.AUTO):
-        is_off = _can_skip_recomputation(training, world_size, budget)
-        choice = ActivationCheckpointing.DISABLED if is_off else ActivationCheckpointing.ALWAYS
-        training = _with_checkpointing(training, choice)
+        training = _with_checkpointing(training, _choose_checkpointing(training, world_size, budget))
     return training
 
 
-def _can_skip_recomputation(training: Training, world_size: int, budget: MemoryBudget) -> bool:
-    """Return whether a job fits without activation checkpointing. One that has not asked for `Auto` needs a margin."""
+def _choose_checkpointing(training: Training, world_size: int, budget: MemoryBudget) -> ActivationCheckpointing:
+    """Return whether a job with `Auto` or omitted checkpointing recomputes all layers, none, or as many as needed."""
     if training.rank_weights is not None and training.get_rank_weights() is None:
-        return False  # The largest micro-batch is not known before it is measured.
-    needed = budget.estimate(_with_checkpointing(training, ActivationCheckpointing.DISABLED), world_size)
-    if training.activation_checkpointing is None:
-        # Dynamic accumulation reads the free memory, so using more of it would change the batch size.
-        if not training.model.has_known_layers() or training.accumulation.mode is AccumulationMode.DYNAMIC:
-            return False
-        needed = replace(needed, activations=DEFAULT_ACTIVATION_MARGIN * needed.activations)
-    return not budget.subtract_margin().describe_exceeded_limits(needed.device, needed.on_host)
+        return ActivationCheckpointing.ALWAYS  # The largest micro-batch is not known before it is measured.
+    # Dynamic accumulation reads the free memory, so using more of it would change the batch size.
+    may_fill_memory = training.model.has_known_layers() and training.accumulation.mode is not AccumulationMode.DYNAMIC
+    if training.activation_checkpointing is None and not may_fill_memory:
+        return ActivationCheckpointing.ALWAYS
+    without = _with_checkpointing(training, ActivationCheckpointing.DISABLED)
+    if _fits(without, world_size, budget) and budget.count_spare_bytes(budget.estimate(without, world_size)) >= 0:
+        return ActivationCheckpointing.DISABLED
+    # Where ZeRO gathers each layer, one that is not recomputed would keep its gathered weights too.
+    holds_all_weights = training.zero().stage < 3 or (world_size == 1 and not _needs_partitioned_weights(training))
+    return ActivationCheckpointing.AUTO if may_fill_memory and holds_all_weights else ActivationCheckpointing.ALWAYS
+
+
+def estimate_step(training: Training, world_size: int, budget: MemoryBudget, tokens: int | None = None) -> Estimate:
+    """Estimate a step whose largest pass on any rank has `tokens` tokens, with the layers that it must recompute.
+
+    `training` is a result of `resolve_auto_sizes`. All ranks get the same answer, because they have the same budget.
+    """
+    needed = budget.estimate(training, world_size, tokens)
+    if training.activation_checkpointing is not ActivationCheckpointing.AUTO:
+        return needed
+    spare_bytes = budget.subtract_snapshots(budget.estimate(training, world_size)).count_spare_bytes(needed)
+    return needed.keep_layers(min(max(0, spare_bytes) // needed.kept_layer, needed.recomputed_layers))
 
 
 def _with_checkpointing(training: Training, choice: ActivationCheckpointing) -> Training:

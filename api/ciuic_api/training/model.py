@@ -90,6 +90,11 @@ class Architecture:
         if expert_parallel > 1:
             mixture_parameters -= experts - experts // expert_parallel
             mixture += 2 * self.num_experts_per_tok * self.hidden_size  # Buffers for all-to-all token dispatch.
+        feed_forward = max(3 * self.intermediate_size * has_dense, mixture * has_mixture)
+        latent = self.q_lora_rank + self.kv_lora_rank + self.num_attention_heads * self.v_head_dim
+        inner = max(
+            self.intermediate_size * has_dense, self.n_shared_experts * self.moe_intermediate_size * has_mixture
+        )
         return ModelDimensions(
             vocabulary_size=self.vocab_size,
             hidden_size=self.hidden_size,
@@ -102,7 +107,11 @@ class Architecture:
                 self.intermediate_size * has_dense,
                 2 * self.moe_intermediate_size * self.n_routed_experts // expert_parallel * has_mixture,
             ),
-            layer_activations=attention + max(3 * self.intermediate_size * has_dense, mixture * has_mixture),
+            # The factor covers the intermediate results and the gradients.
+            layer_activations=2 * (attention + feed_forward),
+            layer_gradients=0,
+            query_size=self.num_attention_heads * self.v_head_dim,
+            linear_inputs=4 * self.hidden_size + latent + inner,
             linear_parameters=self.parameters() - 2 * self.vocab_size * self.hidden_size - mixture_layers * experts,
         )
 
@@ -254,13 +263,19 @@ class ModelDimensions(NamedTuple):
     """An upper bound for the elements in one weight tensor: the embedding, or the stacked routed experts of a layer."""
     layer_activations: int
     """The approximate number of activation values per token that one layer saves for the backward pass."""
+    layer_gradients: int
+    """The values per token that the backward pass of a layer needs in addition."""
+    query_size: int
+    """The values per token in the output of all attention heads."""
+    linear_inputs: int
+    """The values per token that the linear layers of one layer read together, without routed experts."""
     linear_parameters: int
     """The approximate number of parameters in the decoder's linear layers, without routed experts."""
 
 
 MAX_PARAMETERS = 10**13
-_DENSE_ACTIVATION_FACTOR = 17
-"""The typical number of saved activations per token in a dense layer, as a multiple of the hidden size."""
+_UNKNOWN_LAYER_FACTOR = 34
+"""A layer of an unknown type is assumed to save at least this multiple of the hidden size for each token."""
 
 
 class TransformersConfig(Schema):
@@ -335,6 +350,32 @@ class TransformersConfig(Schema):
         if not self.count_expert_parameters():
             layer += 3 * (self.hidden_size + self.get_size("intermediate_size"))
         return self.num_hidden_layers * layer
+
+    def count_layer_values(self) -> tuple[int, int, int, int]:
+        """Return `layer_activations`, `layer_gradients`, `query_size` and `linear_inputs` of `ModelDimensions`.
+
+        They follow the layers of Llama and Qwen. An fp32 value counts twice.
+        """
+        assert self.hidden_size
+        width = self.hidden_size
+        heads = self.get_size("num_attention_heads") or 1
+        head = self.get_size("head_dim") or width // heads
+        queries = heads * head
+        keys = (self.get_size("num_key_value_heads") or heads) * head
+        inner = self.get_size("intermediate_size") or 4 * width
+
+        norms = 2 * 4 * width  # Each saves its input in fp32, and its output before and after the scale.
+        attention = 2 * (queries + keys)  # The queries, the keys, the values and the output.
+        if self.model_type in ("qwen3", "qwen3_moe"):  # They also normalize the queries and the keys.
+            attention += 3 * (queries + keys)
+        feed_forward = 4 * inner  # The two projections, the activation function and the product.
+        if self.count_expert_parameters():
+            expert = 4 * self.get_size("moe_intermediate_size", "intermediate_size") + 4 * width
+            feed_forward = max(feed_forward, self.get_size("num_experts_per_tok") * expert)
+        activations = norms + attention + feed_forward
+        if not self.count_parameters():
+            activations = max(activations, _UNKNOWN_LAYER_FACTOR * width)
+        return activations, feed_forward // 2, queries, 5 * width + queries + inner
 
     @model_serializer(mode="wrap")
     def _with_nulls(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
@@ -502,6 +543,7 @@ class Model(Schema):
         if expert_parallel > 1 and experts:
             others = max(0, layer_parameters - experts * expert_layers // config.num_hidden_layers)
             layer_parameters = others + experts // expert_parallel
+        activations, gradients, query_size, linear_inputs = config.count_layer_values()
         return ModelDimensions(
             vocabulary_size=config.vocab_size,
             hidden_size=config.hidden_size,
@@ -509,6 +551,9 @@ class Model(Schema):
             parameters=parameters,
             layer_parameters=layer_parameters,
             largest_weight=max(embeddings, layer_parameters),
-            layer_activations=_DENSE_ACTIVATION_FACTOR * config.hidden_size,
+            layer_activations=activations,
+            layer_gradients=gradients,
+            query_size=query_size,
+            linear_inputs=linear_inputs,
             linear_parameters=max(0, parameters - embeddings - head - expert_layers * experts),
         )

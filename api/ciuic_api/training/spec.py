@@ -614,11 +614,12 @@ class Training(Schema):
     fits in memory, and accumulation.steps then counts each rank's samples per optimizer step. For conversations and
     prompts, a sample is one record, as in TRL and LLaMA-Factory."""
     activation_checkpointing: ActivationCheckpointing | None = None
-    """Whether each layer is computed again in the backward pass, which saves memory and adds about a third to the
-    computation. With `Disabled`, a rank keeps the activations and gathered weights of all layers. `Auto` selects
-    `Disabled` at each start if the memory estimate allows it. If omitted, that also needs a DeepSeek-V2, V3, Llama,
-    Mistral or Qwen model, and room for twice the estimated activations. The setting does not affect the results or the
-    checkpoints."""
+    """Whether layers are computed again in the backward pass, which saves memory and adds up to a third to the
+    computation. With `Disabled`, a rank keeps the activations and gathered weights of all layers. With `Auto`, the free
+    memory decides: one rank, or ZeRO stage 1 or 2, recomputes only as many layers as a step needs, and other jobs
+    recompute all or none. After an out-of-memory error, all layers are recomputed. If omitted, this is `Auto` for a
+    DeepSeek-V2, V3, Llama, Mistral or Qwen model, and otherwise `Always`. The setting does not affect the results or
+    the checkpoints."""
     document_masking: bool = True
     """If true, tokens attend only to their own document, and position IDs restart at each document. If false, each
     sample is one sequence, as in DeepSeek-V3's pretraining. Records are then not packed."""

@@ -986,6 +986,8 @@ class Directive(Message, frozen=True, kw_only=True):
     """Whether the hook may make a framework load the restored checkpoint."""
     rolls_back: bool = True
     """Whether the built-in trainer requests a rollback when skipping steps does not help."""
+    has_lacked_memory: bool = False
+    """Whether an earlier attempt has lacked host or device memory. The built-in trainer then recomputes every layer."""
     handoff: Handoff | None = None
     peers: tuple[Peer, ...] = ()
     listeners: tuple[Listener | None, ...] = ()

@@ -60,6 +60,8 @@ class RankEnv:
     """The ranges of training samples to skip, in addition to those recorded in the checkpoint."""
     rolls_back: bool = True
     """If false, the built-in trainer keeps skipping bad steps for as long as its state is finite."""
+    has_lacked_memory: bool = False
+    """Whether an earlier attempt has lacked host or device memory. The built-in trainer then recomputes every layer."""
     checkpoint_every_steps: int | None = 0
     """The number of steps between checkpoints in the store. With None, the trainer chooses. 0 disables them."""
     memory_every_steps: int | None = 0

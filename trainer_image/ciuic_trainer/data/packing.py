@@ -42,6 +42,8 @@ class StepLayout(NamedTuple):
     """Returns the micro-batches of a rank. All ranks have the same number of them."""
     tokens: int
     """The number of tokens in all samples."""
+    largest_pass: int
+    """The number of tokens, including padding, in the largest micro-batch of any rank."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +66,8 @@ class Packer:
         for position in range(cursor, cursor + samples):
             lengths[position] = self.split.count_tokens(order.sample(position))
         ranks = self._pack(lengths)
-        return StepLayout(ranks.__getitem__, sum(lengths.values()))
+        largest_pass = max(max(1, len(part.rows)) * part.width for part in itertools.chain(*ranks))
+        return StepLayout(ranks.__getitem__, sum(lengths.values()), largest_pass)
 
     def read(self, order: SampleOrder, layout: MicroBatch) -> Batch:
         """Read a micro-batch into host memory."""
@@ -83,7 +86,7 @@ class Packer:
             parts = (shares.get_positions(cursor, micro_step, rank) for micro_step in range(shares.micro_steps))
             return [MicroBatch([[position] for position in part], length) for part in parts]
 
-        return StepLayout(list_micro_batches, samples * length)
+        return StepLayout(list_micro_batches, samples * length, min(samples, max(self.rank_batch_sizes)) * length)
 
     def _pack(self, lengths: Mapping[int, int]) -> list[list[MicroBatch]]:
         sizes = self.rank_batch_sizes

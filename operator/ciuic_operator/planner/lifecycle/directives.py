@@ -44,6 +44,7 @@ from ciuic_operator.planner.checkpoints.snapshots import (
 )
 from ciuic_operator.planner.preflight.gate import get_selected_interface
 from ciuic_operator.planner.recovery.divergence import find_step_to_pin
+from ciuic_operator.planner.recovery.failure_history import has_lacked_memory
 from ciuic_operator.planner.recovery.load_fallback import order_pins
 from ciuic_operator.planner.recovery.local_restarts import allows_all_restarts
 from ciuic_operator.planner.recovery.repairs import find_containers_to_restart
@@ -287,6 +288,7 @@ def _add_launch_settings(world: World, directive: Directive) -> Directive:
         is_warm=is_warm(status),
         keeps_warm=should_keep_warm(world),
         may_fork=not has_run_out_of_memory(status),
+        has_lacked_memory=spec.command is None and has_lacked_memory(status),
         preflight_mode=spec.preflight.mode,
         interface=get_selected_interface(status),
         # The agents of an attempt authenticate each other with this token. It survives operator restarts.

@@ -6,6 +6,7 @@ The history is bounded, so it keeps the newest entries of each class that the re
 from collections.abc import Sequence
 from datetime import timedelta
 
+from ciuic_api import signatures
 from ciuic_api.reasons import HARDWARE_REASONS, Reason
 from ciuic_api.status.goodput import Stages
 from ciuic_api.status.job import RECENT_FAILURES, Failure, JobStatus, RecoveryAction
@@ -18,6 +19,17 @@ from ciuic_operator.watchdog.faults import Fault
 
 ROLLBACKS_ALLOWED = 2
 OLD_CAUSE_CHARACTERS = 300
+MEMORY_SIGNATURES = frozenset(
+    signature.name
+    for signature in (
+        signatures.OUT_OF_MEMORY,
+        signatures.NODE_OUT_OF_MEMORY,
+        signatures.GPU_OUT_OF_MEMORY,
+        signatures.GPU_MEMORY_OCCUPIED,
+        signatures.GPU_MEMORY_CONTENDED,
+    )
+)
+"""Each of these is an out-of-memory error, whoever has filled the memory."""
 
 
 def record_failure(world: World, status: JobStatus, fault: Fault) -> JobStatus:
@@ -75,6 +87,11 @@ def list_counted_failures(status: JobStatus) -> list[Failure]:
     return [entry for entry in list_failures_without_progress(status) if entry.counts_toward_limit]
 
 
+def has_lacked_memory(status: JobStatus) -> bool:
+    """Return whether any attempt has run out of host or device memory, also before the job was resumed or retried."""
+    return any(entry.signature in MEMORY_SIGNATURES for entry in status.failure_history)
+
+
 def append_failure(history: Sequence[Failure], failure: Failure) -> tuple[Failure, ...]:
     """Add a failure. Older ones are shortened, because the whole status is written every few seconds."""
     return prune_history((*map(_shorten, history), failure))
@@ -95,4 +112,5 @@ def prune_history(history: Sequence[Failure]) -> tuple[Failure, ...]:
     keep.update([i for i in indexes if history[i].reason == Reason.ROLLED_BACK][-ROLLBACKS_ALLOWED:])
     keep.update([i for i in indexes if history[i].made_progress][-1:])
     keep.update([i for i in indexes if history[i].action is RecoveryAction.TRY_ANOTHER_NODE][-1:])
+    keep.update([i for i in indexes if history[i].signature in MEMORY_SIGNATURES][-1:])
     return tuple(history[i] for i in sorted(keep))

@@ -80,6 +80,13 @@ def test_ranks_receive_the_memory_tier_size(tmp_path: Path) -> None:
     assert [RankEnv.from_environ(start.environ).memory_tier_bytes for start in starts] == [3 << 30] * 2
 
 
+@pytest.mark.parametrize("has_lacked_memory", [False, True])
+def test_ranks_learn_that_the_job_has_lacked_memory(tmp_path: Path, has_lacked_memory: bool) -> None:
+    directive = Directive(attempt=2, run=True, slot=0, rendezvous="127.0.0.1:1", has_lacked_memory=has_lacked_memory)
+    start, *_ = Launcher(agent_config(), {}, tmp_path, tmp_path / "scratch").prepare_ranks(directive)
+    assert RankEnv.from_environ(start.environ).has_lacked_memory is has_lacked_memory
+
+
 def test_progress_record_is_initialized_only_for_the_built_in_trainer(tmp_path: Path) -> None:
     """This exposes a hang during imports. A custom script may never report progress, which is not a stall."""
     records = []

@@ -10,6 +10,7 @@ from ciuic_api.training.memory_estimate import (
     GIB,
     MemoryBudget,
     estimate_memory,
+    estimate_step,
     find_memory_error,
     find_memory_warning,
     find_model_size_error,
@@ -290,8 +291,9 @@ def test_large_moe_models_need_expert_parallelism() -> None:
         ({"activationCheckpointing": "Auto", "microBatchSize": 2, "rankWeights": {"mode": "Auto"}}, 999, "Always"),
         ({"activationCheckpointing": "Disabled"}, 40, "Disabled"),
         ({}, 999, "Disabled"),
-        ({}, 80, "Always"),
-        ({"activationCheckpointing": "Auto"}, 80, "Disabled"),
+        ({}, 80, "Disabled"),
+        ({}, 40, "Always"),
+        ({"deepspeed": {"zero_optimization": {"stage": 2}}}, 60, "Auto"),
         ({"activationCheckpointing": "Always"}, 999, "Always"),
         ({"accumulation": {"mode": "Dynamic"}}, 999, "Always"),
         ({"model": {"config": SMALL_CONFIG | {"model_type": "llama"}}}, 999, "Disabled"),
@@ -303,6 +305,49 @@ def test_auto_turns_checkpointing_off_if_memory_allows(
 ) -> None:
     resolved = resolve_auto_sizes(training(**{"microBatchSize": 1} | fields), 64, make_budget(device), 4096)
     assert resolved.activation_checkpointing == expected
+
+
+def plan_lora(budget: MemoryBudget, world_size: int = 1, model_type: str = "qwen2", **fields: Any) -> Training:
+    name = "deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B"
+    job = Training.model_validate({"model": {"pretrained": name}, "data": {"path": "/data"}, "lora": {}} | fields)
+    model = job.model.with_stored_config(CONFIGS[name] | {"model_type": model_type}).with_counts(1_777_088_000)
+    return resolve_auto_sizes(job.model_copy(update={"model": model}).resolve(world_size), world_size, budget, 4096)
+
+
+def test_step_recomputes_the_fewest_layers_that_leave_the_margin() -> None:
+    budget = make_budget(12)
+    job = plan_lora(budget)
+    steps = [estimate_step(job, 1, budget, tokens) for tokens in (1024, 2560, 4096)]
+    assert 0 == steps[0].recomputed_layers < steps[1].recomputed_layers < steps[2].recomputed_layers < 28
+    assert all(step.device <= 0.9 * 12 * GIB < step.device + step.kept_layer for step in steps[1:])
+    assert estimate_step(job, 1, budget) == steps[2]
+    assert estimate_step(job, 1, make_budget(4)).recomputed_layers == 28
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"world_size": 2},
+        {"deepspeed": {"zero_optimization": {"stage": 3, "offload_param": {"device": "cpu"}}}},
+        {"activationCheckpointing": "Auto", "accumulation": {"mode": "Dynamic"}},
+        {"activationCheckpointing": "Auto", "model_type": "gemma2"},
+    ],
+    ids=["partitioned", "offloaded", "dynamic", "unknown"],
+)
+def test_other_jobs_recompute_all_layers_or_none(changes: dict[str, Any]) -> None:
+    choices = [plan_lora(make_budget(size), **changes).activation_checkpointing for size in (12, 40)]
+    assert choices == ["Always", "Disabled"]
+
+
+def test_cpu_keeps_activations_only_in_free_memory_next_to_the_snapshots() -> None:
+    idle = MemoryBudget(host=48 * GIB)
+    busy = replace(idle, host_in_use=24 * GIB)
+    saving = replace(busy, snapshots=SnapshotSpace())
+    counts = [
+        estimate_step(plan_lora(budget, lora={"rank": 64}), 1, budget).recomputed_layers
+        for budget in (replace(idle, host=64 * GIB), busy, saving)
+    ]
+    assert 0 == counts[0] < counts[1] < counts[2] < 28
 
 
 def test_stored_run_keeps_recomputing() -> None:

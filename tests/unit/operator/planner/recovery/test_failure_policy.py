@@ -1,5 +1,6 @@
 """Tests the restart policy over whole series of failures. `test_load_fallback` has the part about checkpoints."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -9,6 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ciuic.protocol.records import CheckpointId
+from ciuic.system.cgroup_memory import MemoryStats, detect_oom_kill
+from ciuic_agent.ranks.exit_cause import describe_failure
 from ciuic_api.reasons import Reason
 from ciuic_api.signatures import SIGNATURES
 from ciuic_api.status.job import MAX_FAILURE_HISTORY, PendingRollback
@@ -271,6 +274,43 @@ def test_preemptions_do_not_hide_a_mistake() -> None:
     for _ in range(MAX_FAILURE_HISTORY + 1):
         job.lose_pod("PreemptionByScheduler")
     assert job.crash(TYPO).status.reason == LOOP
+
+
+def exhaust_gpu(job: FailingJob) -> None:
+    job.crash("torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB")
+
+
+def kill_rank(job: FailingJob) -> None:
+    killed = detect_oom_kill(MemoryStats(kills=0), MemoryStats(kills=1))
+    job.crash("", code=-9, failure=describe_failure(1, -9, [], 0.5, killed))
+
+
+def kill_container(job: FailingJob) -> None:
+    job.pods[1] = replace(job.pods[1], exit_message="OOMKilled", oom_killed=True, waiting_reason="CrashLoopBackOff")
+    job.reconcile(job.report(0, 0))
+    job.pods[1] = builders.PODS[1]
+    job.restart()
+
+
+@pytest.mark.parametrize("run_out_of_memory", [exhaust_gpu, kill_rank, kill_container])
+def test_all_attempts_after_running_out_of_memory_are_told(run_out_of_memory: Callable[[FailingJob], None]) -> None:
+    job = FailingJob(TRAINER).train(10, 10).crash()
+    run_out_of_memory(job)
+    assert job.status.failures_without_progress == 2
+    for step in range(20, 20 + MAX_FAILURE_HISTORY):
+        job.train(step, step).crash(step=step)
+    assert [directive.has_lacked_memory for directive in job.directives] == [False] + [True] * (MAX_FAILURE_HISTORY + 1)
+
+
+def test_local_run_that_failed_for_lack_of_memory_is_told_when_it_is_repeated() -> None:
+    job = FailingJob(TRAINER, is_attended=True)
+    exhaust_gpu(job)
+    assert job.has_failed
+    job.seconds += 60
+    job.restart_request = "again"
+    job.pods.clear()
+    job.prepare()
+    assert job.restart().directives[-1].has_lacked_memory
 
 
 KNOWN_TEXTS = [text for entry in SIGNATURES for text in (entry.symptom or "").split("`")[1::2]]
