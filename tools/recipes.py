@@ -8,7 +8,7 @@ from typing import Any
 import yaml
 
 from ciuic_api.schema import quantity_bytes
-from ciuic_api.training.memory_estimate import GIB, MemoryBudget, resolve_auto_sizes
+from ciuic_api.training.memory_estimate import GIB, MemoryBudget, estimate_step, resolve_auto_sizes
 from ciuic_api.training.model import PRESETS, Preset
 from ciuic_api.training.snapshot_layout import SnapshotSpace
 from ciuic_api.training.spec import Training
@@ -92,6 +92,7 @@ class Recipe:
 
 RECIPES = (
     Recipe("deepseekjob.yaml", 80, 512),
+    Recipe("recipes/r1-distill-1.5b-lora.yaml", 24, 32, gpus=("RTX 4090",)),
     Recipe("recipes/r1-distill-7b-lora.yaml", 24, 32, gpus=("RTX 4090",)),
     Recipe("recipes/r1-distill-7b-qlora.yaml", 12, 16, gpus=("RTX 4070",)),
     Recipe("recipes/r1-distill-14b-qlora.yaml", 24, 32, gpus=("RTX 4090",)),
@@ -124,7 +125,7 @@ def update_table(page: Path, *, is_chinese: bool) -> str:
             f"[{recipe.name}]({root}/deploy/examples/{recipe.file})",
             f"{ranks} x {recipe.gpu_gb} GB",
             f"{recipe.node_gib} GiB",
-            _format_gib(needed.device),
+            _format_gib(estimate_step(training, ranks, budget).device),
             _format_gib(local_ranks * budget.sum_host_bytes(needed)),
             f"{layout.buffers} x {_format_gib(local_ranks * needed.shard)} {places[layout.is_on_disk]}",
             recipe.read_duration(),

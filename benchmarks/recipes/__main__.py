@@ -1,4 +1,4 @@
-"""Run each recipe at its real size on a simulated GPU without kernels, and model its speed. This takes 10 minutes.
+"""Run each recipe at its real size on a simulated GPU without kernels, and model its speed. This takes 20 minutes.
 
 It updates docs/measurements/benchmarks.md. `make gen` copies the durations from there to the recipes' table.
 """
@@ -8,9 +8,11 @@ import multiprocessing
 import os
 import subprocess
 import tempfile
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TypeVar
 
 from ciuic.hook.requested_saves.schedule import choose_interval_seconds
 from ciuic_api.training.defaults import EVALUATIONS_PER_RUN
@@ -20,10 +22,11 @@ from ciuic_trainer.checkpoints.schedule import OVERHEAD_FRACTION
 from tests.support import benchmark_report, simulated_gpus
 from tools.recipes import RECIPES, RESULTS_HEADING, Recipe
 
-from .model import HOST_SPEEDUP, TrainerResult
+from .model import DROPOUT, HOST_SPEEDUP, TrainerResult
 
 EPOCH_RECORDS = 18_700
 SNAPSHOT_BYTES_PER_SECOND = 2e9
+Result = TypeVar("Result")
 
 
 def _run_trainer(recipe: Recipe, directory: Path) -> TrainerResult:
@@ -32,10 +35,16 @@ def _run_trainer(recipe: Recipe, directory: Path) -> TrainerResult:
     return run_trainer(recipe, directory)
 
 
-def run_rank(recipe: Recipe, directory: Path) -> TrainerResult:
-    """Run rank.py in a new process, which loads the libraries that `simulate_gpu` has selected."""
+def _run_uneven_records(recipe: Recipe, directory: Path) -> int:
+    from .rank import run_uneven_records
+
+    return run_uneven_records(recipe, directory)
+
+
+def run_rank(function: Callable[[Recipe, Path], Result], recipe: Recipe, parent: Path) -> Result:
+    """Run a function of rank.py in a new process, which loads the libraries that `simulate_gpu` has selected."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool:
-        return pool.submit(_run_trainer, recipe, directory).result()
+        return pool.submit(function, recipe, Path(tempfile.mkdtemp(dir=parent))).result()
 
 
 def simulate_gpu(directory: Path) -> None:
@@ -52,7 +61,7 @@ def simulate_gpu(directory: Path) -> None:
     multiprocessing.set_forkserver_preload(["ciuic_trainer.warm_imports"])
 
 
-def describe_recipe(recipe: Recipe, result: TrainerResult) -> str:
+def describe_recipe(recipe: Recipe, result: TrainerResult, uneven_bytes: int) -> str:
     training, ranks, budget = recipe.plan()
     gpu = recipe.gpus[0]
     step_seconds = result.step.compute_seconds(gpu)
@@ -68,6 +77,7 @@ def describe_recipe(recipe: Recipe, result: TrainerResult) -> str:
     hours = (steps * step_seconds * (1 + overhead) + evaluation_seconds) / 3600
     return (
         f"| {recipe.name} | {result.estimated_bytes / GIB:.1f} | {result.allocated_bytes / GIB:.1f}"
+        f" | {uneven_bytes / GIB:.1f} | {result.recomputed_layers} of {training.model.dimensions().layers}"
         f" | {result.passes} x {sum(result.lengths) // ranks // result.passes:,} | {result.step.launches:,}"
         f" | {result.step.sent_bytes / 1e9:.0f} | {result.step.cpu_seconds:.1f} | {step_seconds:.1f}"
         f" | {pause_seconds:.1f} s, {overhead:.1%} | {hours:.1f} h ({gpu}) |\n"
@@ -80,20 +90,28 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory:
         simulate_gpu(Path(directory))
         for recipe in RECIPES:
-            result = run_rank(recipe, Path(tempfile.mkdtemp(dir=directory)))
-            recipe_rows += describe_recipe(recipe, result)
+            result = run_rank(_run_trainer, recipe, Path(directory))
+            recipe_rows += describe_recipe(recipe, result, run_rank(_run_uneven_records, recipe, Path(directory)))
     del os.environ["LD_PRELOAD"]
-    text = f"""{RESULTS_HEADING}
+    text = describe_results(recipe_rows, commit)
+    print(text)
+    benchmark_report.write(text)
+
+
+def describe_results(recipe_rows: str, commit: str) -> str:
+    return f"""{RESULTS_HEADING}
 
 Run with `make bench NAME=recipes` on {datetime.now(UTC):%Y-%m-%d}, commit {commit},
 on {benchmark_report.describe_machine()}.
 One process runs each [recipe](../guides/recipes.md) as rank 0 on a simulated GPU whose kernels and collectives do
 nothing. The trainer, DeepSpeed and PyTorch's allocator are real, and the allocator is limited to the GPU's size.
 The memory is the peak with full rows, without the buffers of CUDA and NCCL. The counts are for one GPU and one step.
+A second run, "uneven", has a LoRA dropout of {DROPOUT}. Its steps have short records, one long record among short
+ones, and full rows.
 
-| recipe | estimated GiB | allocated GiB | passes x tokens | launches | GB sent | CPU seconds \
-| modeled seconds | modeled save | modeled duration |
-| --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |
+| recipe | estimated GiB | allocated GiB | allocated GiB, uneven | recomputed layers | passes x tokens | launches \
+| GB sent | CPU seconds | modeled seconds | modeled save | modeled duration |
+| --- | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |
 {recipe_rows}
 **The last three columns come from [a model](../../benchmarks/recipes/model.py) that no real GPU has confirmed.**
 It assumes the following:
@@ -107,5 +125,3 @@ It assumes the following:
 schedule ever allows.
 - A run evaluates {EVALUATIONS_PER_RUN + 1} times. The download, the start and the export take no time.
 """
-    print(text)
-    benchmark_report.write(text)

@@ -5,6 +5,8 @@ from typing import NamedTuple
 HOST_SPEEDUP = 2.5
 """How much faster a core of a GPU server is assumed to be than the core that recorded the results."""
 MIN_KERNEL_SECONDS = 2e-6
+DROPOUT = 0.1
+"""The dropout of the adapters in the run with uneven records."""
 
 
 class Gpu(NamedTuple):
@@ -49,5 +51,6 @@ class TrainerResult(NamedTuple):
     lengths: list[int]
     """The tokens in each record of the measured step, on all ranks."""
     passes: int
+    recomputed_layers: int
     estimated_bytes: int
     allocated_bytes: int

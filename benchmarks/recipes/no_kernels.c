@@ -1,5 +1,5 @@
-// Preloaded before the simulated GPUs, this turns kernels, copies, cuBLAS and NCCL into counters. Device memory is never
-// touched, so it takes no host memory, and every value reads as 0.
+// Preloaded before the simulated GPUs, this turns kernels, copies, cuBLAS, cuDNN and NCCL into counters. Device memory is
+// never touched, so it takes no host memory, and every value reads as 0.
 #include <stdlib.h>
 #include <string.h>
 
@@ -11,13 +11,26 @@ long next_group_size;  // Set from Python, because the other ranks do not exist.
 
 COUNT(cudaLaunchKernel) COUNT(cudaLaunchKernelExC) COUNT(__cudaLaunchKernel) COUNT(cuLaunchKernel)
 COUNT(cudaMemsetAsync) COUNT(cudaMemcpy2DAsync) COUNT(cublasGemmEx) COUNT(cublasSgemm_v2) COUNT(cublasSgemmEx)
-COUNT(cublasGemmStridedBatchedEx) COUNT(cublasSgemmStridedBatched) COUNT(cublasLtMatmul)
+COUNT(cublasGemmStridedBatchedEx) COUNT(cublasSgemmStridedBatched) COUNT(cublasLtMatmul) COUNT(cudnnBackendExecute)
 IGNORE(cublasSetStream_v2) IGNORE(cublasSetWorkspace_v2) IGNORE(cublasSetMathMode) IGNORE(cublasGetMathMode)
 IGNORE(cublasSetSmCountTarget) IGNORE(cublasSetPointerMode_v2) IGNORE(cublasGetPointerMode_v2)
+IGNORE(cudnnSetStream) IGNORE(cudnnGetStream) IGNORE(cudnnBackendSetAttribute) IGNORE(cudnnBackendFinalize)
+IGNORE(cudnnBackendDestroyDescriptor)
 IGNORE(ncclBroadcast) IGNORE(ncclBcast) IGNORE(ncclRecv)
 
 int cublasCreate_v2(void **handle) { *handle = malloc(8); return 0; }
 int cublasLtCreate(void **handle) { return cublasCreate_v2(handle); }
+int cudnnCreate(void **handle) { return cublasCreate_v2(handle); }
+int cudnnBackendCreateDescriptor(int type, void **descriptor) { return cublasCreate_v2(descriptor); }
+
+// Every graph gets one engine without options. PyTorch thus chooses cuDNN, and sizes its workspace, as on a real GPU.
+int cudnnBackendGetAttribute(void *descriptor, int name, int type, long requested, long *count, void *values) {
+    enum { ATTR_ENGINEHEUR_RESULTS = 202, TYPE_INT64 = 3, TYPE_INT32 = 23 };
+    if (count) *count = name == ATTR_ENGINEHEUR_RESULTS;
+    if (values && requested == 1 && type == TYPE_INT64) *(long *)values = 0;
+    if (values && requested == 1 && type == TYPE_INT32) *(int *)values = 0;
+    return 0;
+}
 
 int cublasLtMatmulAlgoGetHeuristic(void *handle, void *operation, void *a, void *b, void *c, void *d, void *preference,
                                    int requested, void *results, int *found) {

@@ -99,7 +99,7 @@ def test_readme_is_short_and_its_job_is_the_example(page: str) -> None:
 
 def test_recipes_are_estimated_with_the_published_parameter_counts() -> None:
     counts = {recipe.plan()[0].model.dimensions().parameters for recipe in RECIPES}
-    assert counts == {7_615_616_512, 14_770_033_664, 32_763_876_352, 15_706_484_224}
+    assert counts == {1_777_088_000, 7_615_616_512, 14_770_033_664, 32_763_876_352, 15_706_484_224}
 
 
 @pytest.mark.parametrize(("file", "document"), JOBS, ids=[name for name, _ in JOBS])
