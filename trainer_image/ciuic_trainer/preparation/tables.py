@@ -102,7 +102,7 @@ def _count_filled(cells: Iterable[object]) -> int:
 
 def read_rows(rows: Iterator[Row], known: KnownColumns, on_note: OnNote) -> Iterator[Record]:
     """Yield a record for each visible row below the header that has content of its own. Raises ConfigurationError."""
-    rows = (row for row in rows if _count_filled(row.cells.values()))
+    rows = (row for row in rows if "".join(map(str, row.cells.values())).strip())
     head = list(itertools.islice(rows, HEADER_SEARCH_ROWS))
     if not head:
         return
@@ -117,7 +117,7 @@ def read_rows(rows: Iterator[Row], known: KnownColumns, on_note: OnNote) -> Iter
     first_hidden = None
     hidden_rows = 0
     for row in itertools.chain(head[index + 1 :], rows):
-        if _is_continuation(row, used):
+        if row.continued and _is_continuation(row, used):
             continue
         if row.is_hidden:
             first_hidden = first_hidden or row.location
