@@ -5,7 +5,6 @@ chardet judges the text of a sample that is not ASCII, and the whole file is the
 
 import codecs
 import io
-import itertools
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -32,7 +31,7 @@ ENCODINGS = {
 }
 """The candidates by their names in chardet. Every file has all of them, or "Größe" would have to be Chinese."""
 SAMPLE_BYTES = 64 * 1024
-MAX_EXCERPTS = 200
+MAX_EXCERPTS = 20
 """More add no certainty, and a damaged byte in one of them would rule out the file's real encoding."""
 SHOWN_CHARACTERS = 40
 """A note shows this much of a line before and after its first character that is not ASCII."""
@@ -82,7 +81,12 @@ def _extract_evidence(sample: bytes) -> bytes:
         return mark[0]
     excerpts = (excerpt for line in sample.splitlines() if not line.isascii() for excerpt in _split_line(line))
     # chardet rules out Chinese if the same few characters fill the text, as in a column of yes and no.
-    distinct = dict.fromkeys(itertools.islice(excerpts, MAX_EXCERPTS))
+    distinct: list[bytes] = []
+    for excerpt in excerpts:
+        if excerpt not in distinct:
+            distinct.append(excerpt)
+        if len(distinct) == MAX_EXCERPTS:
+            break
     # Without the line ends, the first bytes could pass for a file's signature, and the last for a cut character.
     return b"\n" + b" ".join(distinct) + b"\n"
 

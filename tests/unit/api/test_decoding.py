@@ -73,6 +73,12 @@ def test_a_byte_order_mark_holds_for_a_damaged_table(codec: str, damage: bytes) 
         decode("\ufefftext\nit".encode(codec) + damage, is_table=True)
 
 
+def test_later_damage_does_not_change_the_encoding_of_a_table() -> None:
+    text = "".join(f"第{number}个问题是什么,这是它的答案\n" for number in range(30))
+    with pytest.raises(DecodingError, match="a line 31 is not GB18030 text"):
+        decode(text.encode("gbk") + b"\xb0,\n", is_table=True)
+
+
 def test_ascii_needs_no_import_of_the_detector() -> None:
     code = "import sys; from ciuic_api.decoding import *; detect_encoding(b'a'); print('chardet' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60) == "False\n"
