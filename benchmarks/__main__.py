@@ -36,7 +36,7 @@ BENCHMARKS = {
     "response-times": Benchmark(
         "response_times.__main__", "Commands, the dashboard and a job's start beside kubectl; needs `make images`"
     ),
-    "fine-tuning": Benchmark("fine_tuning.__main__", "The speed and memory of fine-tunes beside TRL and plain ZeRO-3"),
+    "fine-tuning": Benchmark("fine_tuning.__main__", "The speed and memory of LoRA on SmolLM2 beside TRL"),
     "save-pauses": Benchmark("save_pauses", "The pause of an automatic save, and its parts"),
     "save-planning": Benchmark(
         "save_planning", "The CPU time of a sharded save at 64 simulated ranks", measures_time=False

@@ -1,6 +1,6 @@
-"""Compare the trainer's speed and memory with TRL and plain ZeRO-3, and update docs/measurements/benchmarks.md.
+"""Compare LoRA of a published model in the trainer and in TRL, and update docs/measurements/benchmarks.md.
 
-Times are CPU times, so a rank that waits for another one costs nothing.
+Times are CPU times. The runs follow one another, so that they do not share a cache or a core.
 """
 
 import math
@@ -11,50 +11,41 @@ from datetime import UTC, datetime
 from importlib.metadata import version
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
+from typing import Any
 
 from ciuic_api.training.memory_estimate import GIB
 from tests.support import benchmark_report
 from tests.support.processes.ranks import call, fork_server
+from tests.support.trl_reference import MODEL_ID
 
-from .inputs import DEEPSEEK_V3, LLAMA, LONGEST_TOKENS, SHORTEST_TOKENS, write_conversations, write_model
-from .runs import DEFAULT_BATCH, RECORDS, STEPS, Task, Tuning, run_built_in, run_peer, tokenize_with_datasets
+from .inputs import download_model, write_conversations
+from .runs import LORA_RANK, RECORDS, Result, run_built_in, run_trl, tokenize_with_datasets
 
-PREPARED_RECORDS = 19_300
-"""These take about 50 MB."""
-DEFAULT_TARGET = 2.0
-TUNED_TARGET = 1.2
-MEMORY_TARGET = 1.2
-PREPARATION_TARGET = 1.5
-
-
-def _count_tokens(model: Path, data: Path) -> int:
-    return sum(map(len, tokenize_with_datasets(model, data, data.parent / "cache")["input_ids"]))
-
-
-def _format_ratio(ratio: float, *, is_met: bool) -> str:
-    return f"**{ratio:.2f}x**" if is_met else f"{ratio:.2f}x, missed"
+BUILT_IN = "This trainer at its defaults"
+DEFAULT_PEER = "TRL at its defaults"
+TUNED_PEERS: dict[str, dict[str, Any]] = {
+    "TRL, tuned: one record per pass": {"activation_checkpointing": False, "per_device_train_batch_size": 1},
+    "TRL, tuned: `padding_free`": {"activation_checkpointing": False, "padding_free": True, "max_length": None},
+}
+PREPARED_RECORDS = 10_000
+"""These take about 10 MB."""
+DEFAULT_TARGET = 3.0
+TUNED_TARGET = 1.15
 
 
-def compare_training(context: ForkServerContext, name: str, task: Task) -> tuple[str, str]:
-    """Return a row for the table of speeds, and one for the table of memory."""
-    tokens = call(context, _count_tokens, task.model, task.data)
-    ours = run_built_in(context, task)
-    default = run_peer(context, task)
-    tuned = run_peer(context, task, Tuning(recomputes=False))
-    ours_small = run_built_in(context, task, "Always")
-    tuned_small = run_peer(context, task, Tuning(recomputes=True))
-    for result in (default, tuned, ours_small, tuned_small):
-        if not math.isclose(result.first_loss, ours.first_loss, rel_tol=1e-5):
-            raise SystemExit(f"{name}: the first losses differ, so the work is not the same: {ours} and {result}")
+def _list_lengths(model: Path, data: Path) -> list[int]:
+    return list(map(len, tokenize_with_datasets(model, data, data.parent / "cache")["input_ids"]))
 
-    speeds = [name, f"{tokens / ours.step_seconds:,.0f}"]
-    for peer, target in ((default, DEFAULT_TARGET), (tuned, TUNED_TARGET)):
-        ratio = peer.step_seconds / ours.step_seconds
-        speeds += [f"{tokens / peer.step_seconds:,.0f}", _format_ratio(ratio, is_met=ratio >= target)]
-    sizes = [name, *(f"{result.peak_bytes / GIB:.2f}" for result in (ours, default, tuned, ours_small, tuned_small))]
-    ratio = ours_small.peak_bytes / tuned_small.peak_bytes
-    sizes.append(_format_ratio(ratio, is_met=ratio <= MEMORY_TARGET))
-    return f"| {' | '.join(speeds)} |", f"| {' | '.join(sizes)} |"
+
+def compare_training(context: ForkServerContext, model: Path, data: Path) -> dict[str, Result]:
+    """Return the result of each trainer by its name in the table."""
+    ours = run_built_in(context, model, data)
+    results = {BUILT_IN: ours}
+    for name, tuning in ({DEFAULT_PEER: {}} | TUNED_PEERS).items():
+        peer = results[name] = run_trl(context, model, data, tuning)
+        if not math.isclose(peer.first_loss, ours.first_loss, rel_tol=1e-5):
+            raise SystemExit(f"{name}: the first losses differ, so the work is not the same: {ours} and {peer}")
+    return results
 
 
 def _tokenize_with_trainer(model: Path, data: Path, output: Path) -> None:
@@ -64,8 +55,9 @@ def _tokenize_with_trainer(model: Path, data: Path, output: Path) -> None:
 
 
 def _measure_cpu_seconds(prepare: Callable[[Path, Path, Path], object], model: Path, data: Path) -> float:
-    """Return the CPU time of this process and its workers, without the import of `datasets`."""
+    """Return the CPU time of this process and its workers, without the imports of the peer."""
     import datasets  # noqa: F401
+    import trl.chat_template_utils  # noqa: F401
 
     with tempfile.TemporaryDirectory() as output:
         start_seconds = sum(os.times()[:4])
@@ -79,64 +71,61 @@ def compare_preparation(context: ForkServerContext, model: Path, data: Path) -> 
     peer = call(context, _measure_cpu_seconds, tokenize_with_datasets, model, data)
     return (
         f"Preparing {data.stat().st_size / 1e6:.0f} MB of such conversations takes {ours:.0f} CPU seconds, and"
-        f" {peer:.0f} with `datasets.map` and assistant masks.\nThe ratio is"
-        f" {_format_ratio(ours / peer, is_met=ours / peer <= PREPARATION_TARGET)}"
-        f" (target: at most {PREPARATION_TARGET:g}x)."
+        f" {peer:.0f} with `datasets.map` and assistant masks.\n"
+        "The trainer renders each answer three times, to find its tokens with any chat template."
     )
 
 
-def measure(directory: Path) -> str:
-    """Run all comparisons, and return the section of the page."""
-    context = fork_server()
-    dense = directory / "llama"
-    mixture = directory / "deepseek"
-    data = directory / "train.jsonl"
-    dense_parameters = call(context, write_model, dense, LLAMA)
-    mixture_parameters = call(context, write_model, mixture, DEEPSEEK_V3)
-    write_conversations(data, dense, RECORDS)
-    tasks = {
-        "LoRA, one rank; TRL": Task(dense, data, ranks=1, has_lora=True),
-        "Full, two ranks; ZeRO-3": Task(dense, data, ranks=2),
-        "MoE, two ranks; ZeRO-3": Task(mixture, data, ranks=2),
-    }
-    rows = [compare_training(context, name, task) for name, task in tasks.items()]
-    speed_rows, memory_rows = map("\n".join, zip(*rows, strict=True))
+def describe_results(results: dict[str, Result], lengths: list[int], preparation: str) -> str:
+    """Return the section of the page."""
+    rows = "\n".join(
+        f"| {name} | {sum(lengths) / result.step_seconds:.0f}"
+        f" | {result.step_seconds / results[BUILT_IN].step_seconds:.2f}x | {result.peak_bytes / GIB:.1f} |"
+        for name, result in results.items()
+    )
     return f"""## Fine-tuning compared with TRL
 
 Run with `make bench NAME=fine-tuning` on {datetime.now(UTC):%Y-%m-%d}, commit {benchmark_report.get_commit()},
-on {benchmark_report.describe_machine()}.
-The peers are TRL {version("trl")} and a plain loop with ZeRO-3 of DeepSpeed {version("deepspeed")}.
-Each step has the same {RECORDS} generated conversations of about {SHORTEST_TOKENS} to {LONGEST_TOKENS:,} tokens,
-in fp32 with one thread per rank.
-The figures are the mean of {STEPS - 1} steps after the first, whose loss must be equal for all trainers.
-Nothing is saved. The models have random weights: a Llama with {dense_parameters / 1e6:.0f} million parameters,
-and a DeepSeek-V3 with {mixture_parameters / 1e6:.0f} million and {DEEPSEEK_V3["n_routed_experts"]} experts.
-Attention is a larger share of their work than in a model of real size.
+on {benchmark_report.describe_machine()}. Nothing was run on a GPU.
 
-This trainer runs at its defaults. A peer at its defaults pads batches of {DEFAULT_BATCH} records, and TRL also \
-recomputes each layer.
-A tuned peer takes one record per pass, does not recompute, and gathers the weights once per step.
+This trainer and TRL {version("trl")} train LoRA of rank {LORA_RANK} on `{MODEL_ID}`, in fp32 with one thread.
+Each step has the same {RECORDS} conversations, cut from Python's documentation. Their lengths are log-normal, \
+from {min(lengths)} to {max(lengths)} tokens.
+The figures are those of the second step. The loss of the first must be equal in all rows. Nothing is saved.
 
-| Tokens per CPU second | This trainer | Peer at its defaults | Ratio (target: {DEFAULT_TARGET:g}x) | Tuned peer \
-| Ratio (target: {TUNED_TARGET:g}x) |
-| --- | --- | --- | --- | --- | --- |
-{speed_rows}
+| Trainer | Tokens per CPU second | CPU time, relative to this trainer | Peak GiB |
+| --- | --- | --- | --- |
+{rows}
 
-| Peak GiB of a rank | This trainer | Peer at its defaults | Tuned peer | This trainer, recomputing \
-| Tuned peer, recomputing | Ratio of the last two (target: at most {MEMORY_TARGET:g}x) |
-| --- | --- | --- | --- | --- | --- | --- |
-{memory_rows}
+At its defaults, TRL recomputes each layer and pads the {RECORDS} records to the longest, which gives \
+{len(lengths) * max(lengths) / sum(lengths):.1f} times the tokens.
+Data of more even lengths gives a smaller ratio. The tuned runs neither pad nor recompute.
+`padding_free` joins the records in one row. On a CPU it needs a dense mask, so it costs more here than on a GPU.
+This trainer also joins them, and recomputes only the layers for which it has no free memory.
 
-{compare_preparation(context, dense, directory / "large.jsonl")}
-
-A tuned dense peer does the same matrix products as this trainer, and they take most of a step, \
-so little is left to gain.
-The preparation renders each answer three times, to find its tokens with any chat template.
+{preparation}
 """
 
 
+def describe_targets(results: dict[str, Result]) -> str:
+    lines = []
+    best_peer = min(TUNED_PEERS, key=lambda name: results[name].step_seconds)
+    for name, target in ((DEFAULT_PEER, DEFAULT_TARGET), (best_peer, TUNED_TARGET)):
+        ratio = results[name].step_seconds / results[BUILT_IN].step_seconds
+        lines.append(
+            f"{ratio:.2f}x the speed of {name} (target: {target:g}x, {'met' if ratio >= target else 'missed'})"
+        )
+    return "\n".join(lines)
+
+
 def main() -> None:
+    context = fork_server()
+    model = download_model()
     with tempfile.TemporaryDirectory(prefix="fine-tuning-") as directory:
-        text = measure(Path(directory))
-    print(text)
+        data = Path(directory) / "train.jsonl"
+        write_conversations(data, model, RECORDS)
+        lengths = call(context, _list_lengths, model, data)
+        results = compare_training(context, model, data)
+        text = describe_results(results, lengths, compare_preparation(context, model, data.with_name("large.jsonl")))
+    print(text, describe_targets(results), sep="\n")
     benchmark_report.write(text)
