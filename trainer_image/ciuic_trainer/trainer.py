@@ -40,7 +40,7 @@ from ciuic.protocol.records import Skip
 from ciuic.protocol.units import format_bytes
 from ciuic_api.plurals import format_count
 from ciuic_api.training.accumulation import AccumulationMode, compute_micro_steps, compute_rate_factor
-from ciuic_api.training.compatibility import build_compatibility_key
+from ciuic_api.training.compatibility import build_compatibility_key, drop_former_defaults
 from ciuic_api.training.defaults import OVERLONG_RECORDS, QUANTIZE
 from ciuic_api.training.memory_estimate import Estimate, estimate_step
 from ciuic_api.training.snapshot_layout import BUFFERS, estimate_shard_bytes
@@ -145,6 +145,8 @@ class Trainer:
         join_process_group(env, self.device)
         self.spec = training
         restored = read_run_metadata(env, env.restore) if env.restore else None
+        if restored is not None:
+            training = self._keep_run_settings(training, restored)
         training = self._setup_pretrained(training, restored)
         if training.is_quantized:
             require_quantization(self.device)
@@ -256,6 +258,17 @@ class Trainer:
         self.log.info(f"eval {state.step}/{self.training.steps} | held-out loss {format_fp32(loss)}")
 
     # --- Setup ---
+
+    def _keep_run_settings(self, training: Training, restored: RunMetadata) -> Training:
+        training, dropped = drop_former_defaults(training, restored.defaults)
+        if dropped and self.env.rank == 0:
+            self._warn(
+                "SettingIgnored",
+                f"The run ignores {' and '.join(f'training.{path}' for path in dropped)}, and keeps the behavior that"
+                " it was started with. If a rollback has added that value, you need to do nothing. To use the value,"
+                " start a run with another name.",
+            )
+        return training
 
     def _setup_pretrained(self, training: Training, restored: RunMetadata | None) -> Training:
         """Fetch the pretrained model's configuration and tokenizer, and return `training` with the model's sizes."""

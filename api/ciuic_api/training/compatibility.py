@@ -6,17 +6,20 @@ part of the key: the trainer compares it by digest.
 """
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from .defaults import FORMER_DEFAULTS, OVERLONG_RECORDS
+from .defaults import FORMER_DEFAULTS, OVERLONG_RECORDS, QUANTIZE, Defaults
 
 if TYPE_CHECKING:  # The agent must not import pydantic.
     from .model import Architecture, Model
     from .spec import Training
 
 KEY_VERSION = 1
+FIXED_DEFAULTS = (OVERLONG_RECORDS, QUANTIZE)
+"""The fields in `FORMER_DEFAULTS` that the samples or the model depend on, so a run cannot change them."""
 _MAX_DIFFERENCES = 3
 _MAX_VALUE_CHARACTERS = 60
 _MAX_PATH_CHARACTERS = 200
@@ -41,6 +44,26 @@ def build_compatibility_key(training: "Training") -> str:
     if training.freeze is not None:
         key["freeze"] = training.freeze
     return json.dumps(key, sort_keys=True, separators=(",", ":"))
+
+
+def drop_former_defaults(training: "Training", stored: Defaults) -> tuple["Training", list[str]]:
+    """Unset the fields whose former default contradicts a checkpoint's `stored` defaults. Also return their paths.
+
+    After a rollback, the older CRD adds such a value to a running job, and the user cannot remove it. The key does not
+    tell it from an unset field, so the checkpoint decides.
+    """
+    dropped = []
+    for path in FIXED_DEFAULTS:
+        block_name, name = map(_to_attribute, path.split("."))
+        block = getattr(training, block_name)
+        if block is not None and getattr(block, name) == FORMER_DEFAULTS[path] != stored[path]:
+            training = training.model_copy(update={block_name: block.model_copy(update={name: None})})
+            dropped.append(path)
+    return training, dropped
+
+
+def _to_attribute(field: str) -> str:
+    return re.sub("(?=[A-Z])", "_", field).lower()
 
 
 def describe_key_difference(stored_key: str, job_key: str) -> str:

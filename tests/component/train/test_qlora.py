@@ -15,7 +15,7 @@ from ciuic_api.training.defaults import FORMER_DEFAULTS
 from ciuic_api.training.spec import Training
 from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.commands.export import main as export_checkpoint
-from tests.component.train.jobs import commit_snapshot
+from tests.component.train.jobs import commit_snapshot, install_shards, read_shards
 from tests.component.train.lora_settings import LORA, STEPS, describe_training, write_model
 from tests.component.train.peft_reference import MIDDLE, compare_exports, run, train_with_peft
 from tests.support.processes.ranks import call, job
@@ -117,6 +117,13 @@ def test_continued_adapter_keeps_its_quantization(
         commit_snapshot(running, CheckpointId(STEPS, 1), tmp_path / "run")
         (tmp_path / "first/ciuic_export.json").unlink()  # From now on, the checkpoint decides.
         resumed = run(running, 2, MIDDLE)
+        shards = read_shards(running, MIDDLE)
+    filled = fields | {"lora": {"quantize": False}, "data": fields["data"] | {"overlongRecords": "Truncate"}}
+    with job(context, tmp_path / "rolled-back", filled) as rolled_back:  # An older CRD has added its defaults.
+        install_shards(rolled_back, MIDDLE, shards)
+        continued = run(rolled_back, 2, MIDDLE)
+    assert continued.losses() == resumed.losses()
+    assert "ignores training.data.overlongRecords and training.lora.quantize" in continued.output(0)
     expected, _ = call(context, train_with_peft, running.resolved.with_lora(quantize=True))
     assert list(first.losses().values()) == pytest.approx(expected, abs=1e-5)
     assert resumed.losses() == {step: first.losses()[step] for step in (3, 4)}

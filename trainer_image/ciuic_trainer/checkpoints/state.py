@@ -7,7 +7,7 @@ import msgspec
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.compatibility import describe_key_difference
-from ciuic_api.training.defaults import FORMER_DEFAULTS, OVERLONG_RECORDS, SOURCE_WEIGHT
+from ciuic_api.training.defaults import FORMER_DEFAULTS, SOURCE_WEIGHT
 from ciuic_store.manifest import RunMetadata, Stored, convert_strictly
 from ciuic_store.snapshots.shard_format import ShardCursor, ShardHeader
 from ciuic_trainer.checkpoints.async_writer import open_restored_shard
@@ -102,10 +102,8 @@ def load_section(shard: ShardHeader, name: str, struct_type: type[Stored]) -> St
 
 def _require_compatible(saved: RunMetadata, current: RunMetadata) -> None:
     problem = describe_key_difference(saved.compatibility_key, current.compatibility_key)
-    overlong = current.defaults.get(OVERLONG_RECORDS)
     for name, old, new in (
         ("the digest of training.data", saved.data_digest, current.data_digest),
-        (f"training.{OVERLONG_RECORDS}", saved.defaults.get(OVERLONG_RECORDS, overlong), overlong),
         ("the sequence length", saved.sequence_length, current.sequence_length),
     ):
         if not problem and old != new:

@@ -5,7 +5,13 @@ import json
 import pytest
 
 from ciuic_api.schema import without_nulls
-from ciuic_api.training.compatibility import build_compatibility_key, describe_key_difference
+from ciuic_api.training.compatibility import (
+    FIXED_DEFAULTS,
+    build_compatibility_key,
+    describe_key_difference,
+    drop_former_defaults,
+)
+from ciuic_api.training.defaults import FORMER_DEFAULTS, OVERLONG_RECORDS, QUANTIZE
 from ciuic_api.training.model import SIZES, Model, ScoringFunc
 from ciuic_api.training.spec import Training
 
@@ -23,6 +29,36 @@ def test_mutable_settings_do_not_change_the_key() -> None:
         )
         == ""
     )
+
+
+def add_former_defaults(*paths: str) -> Training:
+    """Return the settings of a fine-tune to which an older CRD has added these defaults."""
+    fields = {"model": {"pretrained": "owner/model"}, "data": {"path": "/data"}, "lora": {}, "eval": {}}
+    for path in paths:
+        block, _, name = path.rpartition(".")
+        (fields[block] if block else fields)[name] = FORMER_DEFAULTS[path]
+    return Training.model_validate(fields)
+
+
+@pytest.mark.parametrize("path", FORMER_DEFAULTS)
+def test_default_of_an_older_crd_does_not_change_the_key(path: str) -> None:
+    assert build_compatibility_key(add_former_defaults(path)) == build_compatibility_key(add_former_defaults())
+
+
+def test_checkpoint_wins_over_a_former_default_that_the_run_cannot_take() -> None:
+    training, dropped = drop_former_defaults(
+        add_former_defaults(*FORMER_DEFAULTS), {OVERLONG_RECORDS: None, QUANTIZE: True}
+    )
+    assert dropped == [OVERLONG_RECORDS, QUANTIZE]
+    assert training.to_json() == add_former_defaults(*FORMER_DEFAULTS.keys() - FIXED_DEFAULTS).to_json()
+
+
+@pytest.mark.parametrize(
+    "training",
+    [add_former_defaults(*FORMER_DEFAULTS), Training.model_validate({"steps": 1, "data": {"overlongRecords": "Skip"}})],
+)
+def test_other_values_are_kept(training: Training) -> None:
+    assert drop_former_defaults(training, FORMER_DEFAULTS) == (training, [])
 
 
 def test_difference_names_the_setting_and_both_values() -> None:
