@@ -40,7 +40,6 @@ MAX_FAILED_PODS = 2000
 SEGMENT_BYTES = 1024**2
 """A segment is full once its uncompressed lines have this size."""
 MAX_DECODED_BYTES = 8 * 1024**2
-MAX_LISTED_RUNS = 500
 MAX_CONCURRENCY = 16
 
 _SEGMENT = re.compile(r"([\w-]+)/p(\d{1,18})\.(\d{1,18})\.(\d{1,18})\.a(\d{1,18})\.s(-?\d{1,9})\.gz")
@@ -325,10 +324,10 @@ def _select_middle(objects: Sequence[ObjectInfo], max_bytes: int, max_count: int
 def list_runs(store: Store, path: str) -> dict[str, list[RunSummary]]:
     """Return the jobs of each archived run directly below `path`, such as `<store path>/<namespace>`, by its prefix.
 
-    Only the first MAX_LISTED_RUNS directories are read. Raises StoreError.
+    All directories are read, because their names do not tell which are the newest. Raises StoreError.
     """
     root = f"{path.strip('/')}/".lstrip("/")
-    prefixes = [f"{root}{name}" for name in store.list_directories(root)[:MAX_LISTED_RUNS]]
+    prefixes = [f"{root}{name}" for name in store.list_directories(root)]
     runs = run_concurrently(lambda prefix: RunArchive(store, prefix).list_summaries(), prefixes, MAX_CONCURRENCY)
     return {prefix: jobs for prefix, jobs in zip(prefixes, runs, strict=True) if jobs}
 

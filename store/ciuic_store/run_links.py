@@ -17,7 +17,7 @@ from ciuic_api.wire.agent_config import LINKS_DIRECTORY
 from ciuic_store.backends.base import ObjectInfo, ObjectNotFoundError, Store, StoreRejectedError
 from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.local_files import is_plain_path
-from ciuic_store.run_archive import MAX_CONCURRENCY, MAX_LISTED_RUNS, RunArchive, RunSummary
+from ciuic_store.run_archive import MAX_CONCURRENCY, RunArchive, RunSummary
 
 MAX_LINK_BYTES = 2048
 
@@ -75,10 +75,9 @@ class RunLinks:
                 self._store.delete(link.key)
 
     def _list_links(self, directory: str) -> list[ObjectInfo]:
-        """Return the newest MAX_LISTED_RUNS objects that may be links."""
+        """Return the objects that may be links."""
         entries = self._store.list(self._root + directory)
-        links = [entry for entry in entries if entry.size_bytes <= MAX_LINK_BYTES and is_plain_path(entry.key)]
-        return sorted(links, key=lambda link: link.modified)[-MAX_LISTED_RUNS:]
+        return [entry for entry in entries if entry.size_bytes <= MAX_LINK_BYTES and is_plain_path(entry.key)]
 
     def _follow(self, link: ObjectInfo) -> FoundRun | None:
         name, _, uid = link.key.removeprefix(self._root).partition("/")
