@@ -1,12 +1,16 @@
 """Suggests what to do next. The page translates each `kind` into a sentence."""
 
+import shlex
 from collections.abc import Sequence
 
 from ciuic_api.names import OBJECT_NAME
 from ciuic_api.reasons import Reason, suggest_command
 from ciuic_api.records import Incident, RankTable
-from deepseekjob.cluster.job_summary import JobSummary
+from ciuic_api.status.job import TERMINAL, State
+from ciuic_store.run_archive import RunSummary
+from deepseekjob.cluster.job_summary import JobSummary, may_have_outputs
 from deepseekjob.cluster.kube import Json
+from deepseekjob.cluster.location import RunLocation
 
 from .incidents import IncidentState, find_outcome
 
@@ -16,6 +20,40 @@ def suggest_for_job(job: JobSummary, options: str) -> dict[str, Json]:
     commands = {warning.reason: job.suggest_command(warning, options) for warning in job.warnings}
     commands[job.reason] = job.suggest_command(options=options)
     return {reason: {"kind": "inspect", "command": command} for reason, command in commands.items() if command}
+
+
+def suggest_download(job: JobSummary, options: str) -> Json | None:
+    """Return the command that fetches what a job has left in its store, once the job has ended or was stopped."""
+    if job.state not in (*TERMINAL, State.SUSPENDED) or not may_have_outputs(job):
+        return None
+    if job.capabilities.has_managed_loop and job.results_uri is None:
+        return _build_download("checkpoint", job.namespace, job.name, options) if job.last_committed else None
+    return _build_download("files", job.namespace, job.name, options)
+
+
+def suggest_archived_download(job: RunSummary, location: RunLocation, options: str, *, is_last: bool) -> Json | None:
+    """Return the same for a deleted job. The command names the run, because the job's name may be in use again.
+
+    `is_last` says that no later job has used the run's directory.
+    """
+    is_trainer = not job.command
+    if job.attempt < 1 or not OBJECT_NAME.fullmatch(job.name) or (is_trainer and not is_last):
+        return None
+    settings = {
+        "store": location.path,
+        "store-secret": location.secret_name,
+        "store-endpoint": location.s3.get("endpoint"),
+        "run": location.run,
+        "attempt": None if is_last else str(job.attempt),
+    }
+    options += "".join(f" --{name} {shlex.quote(value)}" for name, value in settings.items() if value)
+    kind = "checkpoint" if is_trainer and job.state != State.COMPLETE else "files"
+    return _build_download(kind, location.namespace, job.name, options)
+
+
+def _build_download(kind: str, namespace: str, name: str, options: str) -> Json:
+    selection = " --checkpoint latest" if kind == "checkpoint" else ""
+    return {"kind": kind, "command": f"kubectl deepseek download {name}{selection} -n {namespace}{options}"}
 
 
 def suggest_for_incident(

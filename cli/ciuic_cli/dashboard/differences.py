@@ -38,6 +38,10 @@ _ASSIGNMENT = re.compile(r"(--?[A-Za-z][\w.-]{0,63}|\+{0,2}[A-Za-z_][\w.]{0,63})
 _VARIABLE = re.compile(r"[A-Z_][A-Z0-9_]*")
 _END_OF_VALUES = re.compile(r".*\.(py|sh)|--|[;&|]+", re.DOTALL)
 """A script follows the options of its launcher, and a shell's operator ends a command."""
+_SHELL_PART = re.compile(
+    r"""(?P<ignored>\\\n|(?<![^\s;&|(])#[^\n]*)|(?P<line_end>\n)|'[^']*'|"(?:\\.|[^"\\])*"|\\.""", re.DOTALL
+)
+"""Finds continuations, comments and line ends outside of quotes. `shlex` would also begin a comment inside a word."""
 _NUMBER_OR_BOOLEAN = re.compile(r"[+-]?(\d{1,10}(\.\d{0,17})?|\.\d{1,17})(e[+-]?\d{1,3})?|true|false", re.IGNORECASE)
 """More digits are rather an identifier or a key than a setting."""
 
@@ -146,8 +150,14 @@ def _split_shell_script(command: Sequence[str]) -> Sequence[str]:
     match command:
         case [shell, option, script, *rest] if PurePosixPath(shell).name in SHELLS and re.fullmatch(r"-\w*c", option):
             with suppress(ValueError):  # The quotes do not match.
-                return [*shlex.split(script.replace("\\\n", " ")), *rest]
+                return [*shlex.split(_SHELL_PART.sub(_simplify_shell_part, script.strip())), *rest]
     return command
+
+
+def _simplify_shell_part(part: re.Match[str]) -> str:
+    if part["line_end"]:
+        return " ; "
+    return " " if part["ignored"] else part[0]
 
 
 def _name_words(words: Sequence[str]) -> Iterator[tuple[str, str, str]]:

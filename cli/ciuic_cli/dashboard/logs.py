@@ -73,6 +73,9 @@ class _Page:
         self.characters += len(line.text)
         return True
 
+    def begin_next(self, line: LogLine) -> "_Page":
+        return _Page(self.max_lines, self.number + 1, [line], len(line.text))
+
 
 def build_routes(stores: Stores, job: str, run: str) -> dict[str, Callable[..., object]]:
     """Return the queries by path, given the paths of a job and of an archived run."""
@@ -146,10 +149,13 @@ def _select_page(lines: Iterable[LogLine], rank: int, wanted: str, search: str) 
     """Return a page of a rank's lines that contain a text in any case, or the last page if there are fewer.
 
     Notices of missing lines match every text. `stopped_at` is the time of the line at which the deadline has passed.
+    The `place` of a line is its page and its index there in the log without a search.
     """
     deadline = time.monotonic() + READ_SECONDS
     search = search.lower()
     page = _Page(LINES_PER_PAGE)
+    unfiltered = _Page(LINES_PER_PAGE)
+    places: list[tuple[int, int]] = []
     has_more = False
     last = stopped_at = None
     for line in lines:
@@ -161,18 +167,21 @@ def _select_page(lines: Iterable[LogLine], rank: int, wanted: str, search: str) 
             last = line
         if line.rank not in (None, rank):
             continue
+        if not unfiltered.add(line):
+            unfiltered = unfiltered.begin_next(line)
         if search and not line.is_notice and search not in remove_controls(line.text).lower():
             continue
         if not page.add(line):
             if has_more := str(page.number) == wanted:
                 break
-            page = _Page(LINES_PER_PAGE, page.number + 1)
-            page.add(line)
+            page = page.begin_next(line)
+            places.clear()
+        places.append((unfiltered.number, len(unfiltered.lines) - 1))
     return {
         "page": page.number,
         "has_more": has_more,
         "stopped_at": stopped_at,
-        "lines": [*map(_serialize_line, page.lines)],
+        "lines": [_serialize_line(line) | {"place": place} for line, place in zip(page.lines, places, strict=True)],
         "end": last and _End(last.time, last.position),
     }
 

@@ -25,7 +25,6 @@ def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetim
     goodput = job.goodput
     if goodput is None or len(goodput.marks) < 2 or job.ettr is None:
         return None
-    first = goodput.marks[0]
     first_step = goodput.marks[1]
     last = goodput.marks[-1]
     productive = last.productive_milliseconds / 1000
@@ -42,8 +41,7 @@ def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetim
         causes[cause] = sum(seconds.get(name, 0.0) for seconds in stages for name in names)
     causes["restart"] += goodput.resume_milliseconds / 1000
     causes["stalls"] = goodput.stalled_milliseconds / 1000
-    step_seconds = productive / max(1, last.step - first.step)
-    causes["repeated"] = job.lost_steps * step_seconds
+    causes["repeated"] = job.lost_steps * measure_step_seconds(job)
     # The causes overlap if the job failed before its first step. None may exceed the time that is left.
     remaining = elapsed - productive
     for cause, seconds in causes.items():
@@ -54,3 +52,11 @@ def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetim
     else:
         causes["ongoing"] = remaining
     return {"productive": productive, **causes}
+
+
+def measure_step_seconds(job: JobSummary) -> float:
+    """Return the mean duration of the job's steps, or 0 if it is unknown."""
+    if job.goodput is None or not job.goodput.marks:
+        return 0.0
+    first, last = job.goodput.marks[0], job.goodput.marks[-1]
+    return last.productive_milliseconds / 1000 / max(1, last.step - first.step)

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from ciuic_api.reasons import Reason
 from ciuic_api.records import History
 from ciuic_api.status.job import InternalState, State
 from ciuic_api.wire.agent_config import LINKS_DIRECTORY
@@ -62,12 +63,23 @@ def describe_job(cluster: Cluster, name: str) -> Json:
         "job": serialize_job(summary),
         "run": describe_job_run(job, summary),
         "next": advice.suggest_for_job(summary, cluster.options),
+        "download": advice.suggest_download(summary, cluster.options) if RunLocation.from_job(job) else None,
+        "requests": _read_requests(cluster, job) if summary.reason == Reason.UNSCHEDULABLE else None,
         "incidents": [describe_incident(incident, summary) for incident in incidents],
         "time": break_down_time(summary, incidents, now),
         "ranks": None if table is None else build_rank_grid(table, summary, incidents),
         "preflight": read_preflight(job) or None,
         "records_error": records_error,
     }
+
+
+def _read_requests(cluster: Cluster, job: Json) -> dict[str, Json] | None:
+    """Return what each container of a pod without a node requests. Unlike the spec, the pod has all defaults."""
+    for pod in cluster.list_pods(job):
+        if not pod["spec"].get("nodeName"):
+            requests = {each["name"]: each.get("resources", {}).get("requests") for each in pod["spec"]["containers"]}
+            return {name: amounts for name, amounts in requests.items() if amounts} or None
+    return None
 
 
 def get_history(cluster: Cluster, name: str) -> Json:
@@ -107,7 +119,10 @@ def list_deleted_jobs(stores: Stores, cluster: Cluster) -> Json:
 
 def describe_run(stores: Stores, cluster: Cluster, run: str) -> Json:
     location, summary = find_run(stores, cluster, run)
-    return {"run": describe_archived_run(summary), "uri": location.uri}
+    with stores.open(cluster, location) as store:
+        last = RunArchive(store, location.prefix).read_summary() or summary
+    download = advice.suggest_archived_download(summary, location, cluster.options, is_last=last.uid == summary.uid)
+    return {"run": describe_archived_run(summary), "uri": location.uri, "download": download}
 
 
 def get_run_history(stores: Stores, cluster: Cluster, run: str) -> Json:
@@ -178,7 +193,16 @@ def serialize_job(job: JobSummary) -> Json:
         "started": job.started if _has_run(job) else None,
         "other_warnings": warnings,
         "is_blocked": is_blocked(job),
+        "retry_time": job.retry_time,
+        "is_problem_past": _is_problem_past(job),
     }
+
+
+def _is_problem_past(job: JobSummary) -> bool:
+    """Return whether the job's problem was observed only on pods that it has released. It may be solved by now."""
+    if job.release is None or job.problem is None or job.problem != job.release.blocker:
+        return False
+    return job.retry_time is not None or job.reason != job.problem.reason
 
 
 def _has_run(job: JobSummary) -> bool:

@@ -12,10 +12,12 @@ from ciuic_api.reasons import Reason
 from ciuic_api.records import Incident, PodRow, RankRow, RankTable
 from ciuic_api.status.job import TERMINAL, State
 from ciuic_api.wire.messages import LOADING_PHASES
+from deepseekjob.cluster.idle_time import MIN_IDLE_SECONDS, MIN_IDLE_STEPS
 from deepseekjob.cluster.job_summary import JobSummary
 from deepseekjob.cluster.kube import Json
 
 from .incidents import IncidentState, find_outcome
+from .lost_time import measure_step_seconds
 
 STRAGGLER_RATIO = 1.3
 SILENT_SECONDS = 10
@@ -30,6 +32,8 @@ class Health(enum.StrEnum):
     FAILED = "failed"
     SILENT = "silent"
     OUTLIER = "outlier"
+    STALLED = "stalled"
+    """The rank makes no progress, and the others have gone on without it."""
     SLOW = "slow"
     WAITING = "waiting"
     STARTING = "starting"
@@ -45,6 +49,8 @@ def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incid
     is_stalled = job.reason == Reason.NO_PROGRESS
     has_logged = bool(job.from_log) and not job.observed_step and job.state == State.RUNNING
     conditions = Counter(map(_get_condition, rows))
+    idle_limit_seconds = max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * measure_step_seconds(job))
+    highest_step = max((row.step for row in rows), default=0)
     suspect = None
     if incidents and find_outcome(incidents[-1], job) in UNRESOLVED:
         suspect = incidents[-1].rank
@@ -63,6 +69,9 @@ def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incid
             return Health.OUTLIER if is_rare else Health.WAITING
         if row.phase in LOADING_PHASES and not row.step and not has_logged:
             return Health.STARTING
+        # Without steps, the time is that since the rank's last output, and many scripts print only from rank 0.
+        if row.step and row.stalled_seconds >= idle_limit_seconds:
+            return Health.STALLED if highest_step > row.step + 1 else Health.WAITING
         if slowdown is not None and slowdown >= STRAGGLER_RATIO:
             return Health.SLOW
         return Health.HEALTHY

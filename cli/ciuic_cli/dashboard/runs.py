@@ -26,6 +26,8 @@ from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.store import locate_deleted_run, open_run_store
 from deepseekjob.errors import ClientError, NotFoundError
 
+from .attention import is_blocked
+
 IDLE_SECONDS = 120.0
 MIN_BACKOFF_SECONDS = 10.0
 MAX_COMMAND_CHARACTERS = 4000
@@ -141,7 +143,9 @@ def describe_job_run(job: Json, summary: JobSummary) -> Json:
     return {
         "namespace": summary.namespace,
         "name": summary.name,
+        "uid": job["metadata"].get("uid"),
         "state": summary.state,
+        "is_blocked": is_blocked(summary),
         "reason": summary.reason,
         **summary.model_dump(mode="json", include={"step", "approximate_step", "from_log"}),
         "command": _prepare_command(tuple(get_command(spec))),
@@ -154,7 +158,7 @@ def describe_job_run(job: Json, summary: JobSummary) -> Json:
 
 
 def describe_archived_run(summary: RunSummary) -> Json:
-    names = ("namespace", "name", "reason", "message", "image", "owner", "accelerator", "attempt")
+    names = ("namespace", "name", "uid", "reason", "message", "image", "owner", "accelerator", "attempt")
     figures = ("step", "approximate_step", "from_log")
     return {name: getattr(summary, name) for name in (*names, *figures, "created", "updated")} | {
         "state": summary.final_state,

@@ -45,7 +45,6 @@ async function load({ section, view, namespace, name, argument }) {
   }
   const get = (...parts) => requestSection(section, namespace, name, ...parts);
   if (view === "failures") return get("failures", argument);
-  loadLog();
   const [data, history] = await Promise.all([get(), view === "overview" && get("history")]);
   return { ...data, history };
 }
@@ -62,6 +61,7 @@ async function poll() {
   clearTimeout(timer);
   if (!document.hidden) timer = setTimeout(poll, route.view === "list" ? LIST_POLL_MILLISECONDS : POLL_MILLISECONDS);
   update(result);
+  loadLog();
 }
 
 function navigate() {
@@ -72,7 +72,7 @@ function navigate() {
   const isSameList = previous?.view === "list" && route.view === "list" && previous.section !== route.section;
   forgetStoreResponses();
   // Switching tabs keeps the job's header on the screen and the focus on the tab.
-  update({ ...PAGE_DEFAULTS, route, data: (isSameJob || isSameList) && state.data ? { ...state.data, log: null, archive: null } : null });
+  update({ ...PAGE_DEFAULTS, route, data: (isSameJob || isSameList) && state.data ? { ...state.data, archive: null } : null });
   if (previous && !isSameJob && !isSameList) {
     scrollTo(0, 0);
     root.querySelector("main").focus({ preventScroll: true });

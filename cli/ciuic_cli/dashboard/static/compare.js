@@ -13,9 +13,18 @@ const FACTS = { devices: formatDevices, image: (run) => run.image, owner: (run) 
 /** A run that cannot be read must not hide the others. */
 const keepError = (error) => (["notFound", "forbidden", "store"].includes(error.kind) ? { error } : Promise.reject(error));
 
+const loadHistory = (path) => requestSection(...path, "history").then((history) => ({ path, run: history.run, history }));
+
+/** An address may be older than the deletion of a job. It then stands for the newest deleted job of that name. */
+async function loadDeleted([section, namespace, name], error) {
+  if (section !== "jobs" || error.kind !== "notFound") throw error;
+  const deleted = (await requestOnce("runs", namespace)).runs.find((run) => run.name === name);
+  if (!deleted) throw error;
+  return loadHistory(["runs", namespace, deleted.id]);
+}
+
 async function loadRun(path) {
-  const loaded = await requestSection(...path, "history").then((history) => ({ run: history.run, history }), keepError);
-  return { path, ...loaded };
+  return { path, ...(await loadHistory(path).catch((error) => loadDeleted(path, error)).catch(keepError)) };
 }
 
 /** The address has paths of the form section/namespace/name. The cells of `columns` belong to the runs without an error. */

@@ -40,7 +40,7 @@ function patch(node, wanted) {
     if (node.getAttribute(name) === value) continue;
     if (name === "style") node.style.cssText = value;
     else node.setAttribute(name, value);
-    if (name === "value" && node !== document.activeElement) node.value = value;
+    if (name === "value") node.value = value; // This happens only for a new value, so polling does not disturb typing.
   }
   if (node.type === "checkbox") node.checked = wanted.checked;
   for (const name of HANDLERS) node[name] = wanted[name];

@@ -7,12 +7,13 @@ import { renderLogs } from "./logs.js";
 import { renderRanks } from "./ranks.js";
 import { state } from "./state.js";
 import {
-  OUTCOME_TONES, card, empty, formatLocation, formatRemedy, isActive, isStalled, jobLink, jobTone, listWarnings, pill, progressBar,
+  OUTCOME_TONES, card, command, empty, formatLocation, formatRemedy, formatRetry, isActive, isStalled, jobLink, jobTone, listWarnings, pill, progressBar,
   formatResume, formatStep, pageLink, prose, recordsNotice, renderRunFacts, stackedBar, stat, statePill, suggestion, sum, table,
 } from "./widgets.js";
 
 // The color of each cause. A stall keeps its color when it ends.
 const LOST_TIME_COLORS = { startup: 0, detection: 1, replacement: 2, restart: 3, repeated: 4, other: 5, stalls: 6, ongoing: 6 };
+const LIST_NODE_SIZES = "kubectl get nodes -o custom-columns=NAME:.metadata.name,SIZE:.status.allocatable";
 
 function renderBanner(tone, problem, step, link) {
   const [location, remedy] = [formatLocation(problem), formatRemedy(problem)];
@@ -27,13 +28,38 @@ function renderBanner(tone, problem, step, link) {
   );
 }
 
-function renderProblems({ job, next, incidents }) {
+/** Nothing checks the cause while a job has no pods, so the user may have removed it already. */
+function renderPastProblem(job, step) {
+  const remedy = formatRemedy(job.problem);
+  return h(`div.banner.${jobTone(job)}`, h("div.grow",
+    h("div", h("strong", job.reason), " ", prose(formatRetry(job))),
+    h("p.message", t("lastTry"), prose(job.problem.cause)),
+    remedy && h("p", t("ifUnsolved"), prose(remedy)),
+    job.retry_time && step && [h("p", t("tryNow")), suggestion(step)],
+  ));
+}
+
+function renderRequests(requests) {
+  const format = (amounts) => Object.entries(amounts).map((pair) => pair.join(" ")).join(", ");
+  return h("div.banner.neutral", { id: "requests" }, h("div.grow",
+    Object.entries(requests).map(([name, amounts]) => h("div", t("requests", { name }), h("code", format(amounts)))),
+    h("p", t("requests.nodes")),
+    command(LIST_NODE_SIZES),
+  ));
+}
+
+const renderDownload = (download) => download && h("div.banner.neutral", { id: "download" }, h("div.grow", t(`download.${download.kind}`), suggestion(download)));
+
+function renderProblems({ job, next, incidents, requests }) {
   const open = incidents.findLast(({ outcome }) => ["stalled", "recovering", "fatal"].includes(outcome));
   const label = open && (open.rank == null ? t(isStalled(job) ? "viewStacks" : "viewFailure") : t("inspectRank", { rank: open.rank }));
   const link = open && h("a.action", { href: jobLink(job, "failures", open.attempt) }, label);
   const isRoutine = job.state === "Complete" || (job.state === "Running" && !isStalled(job));
   return h("div.page",
-    !isRoutine && renderBanner(jobTone(job), job.problem ?? { reason: job.reason, cause: job.message }, !(open && isActive(job)) && next[job.reason], link),
+    !isRoutine && (job.is_problem_past
+      ? renderPastProblem(job, next[job.reason])
+      : renderBanner(jobTone(job), job.problem ?? { reason: job.reason, cause: job.message }, !(open && isActive(job)) && next[job.reason], link)),
+    requests && renderRequests(requests),
     listWarnings(job).map((warning) => renderBanner("warn", warning, next[warning.reason])),
   );
 }
@@ -46,6 +72,8 @@ function renderStats({ job, history }) {
   const stage = job.stage != null && h("div", t("inStage", { stage: job.stage, step: integer(job.stage_step) }));
   const atRisk = job.unsaved_steps != null && h("div", t("stepsAtRisk", { count: integer(job.unsaved_steps) }));
   const stepTime = stepRate > 0 && t("perStep", { time: duration(1 / stepRate) });
+  const lostSteps = (job.capabilities.has_managed_loop ? job.restarts.total : job.lost_steps) > 0 && h("div", t("stepsLost", { count: integer(job.lost_steps) }));
+  const otherAttempts = job.attempt > job.restarts.total + 1 && h("div", t("otherAttempts"));
   const source = (figure) => isFromLog(job, figure) && h("div", t("fromLog"));
   return h("dl.stats.card",
     stat(t("step"), [formatStep(job), total], [total && progressBar(job), eta, stage, job.step > 0 && source("step")]),
@@ -54,7 +82,7 @@ function renderStats({ job, history }) {
       ? stat(t("throughput"), [number(stepRate), h("span.unit", ` ${t("stepsPerSecond")}`)], stepTime)
       : stat(t("throughput"), [number(job.tokens_per_second), job.tokens_per_second != null && h("span.unit", " tokens/s")], stepTime),
     stat(h("abbr", { title: t("ettr.help") }, t("ettr")), percent(job.ettr), job.ettr_last_hour && t("lastHour", { value: percent(job.ettr_last_hour) })),
-    stat(t("restarts"), integer(job.restarts.total), (job.capabilities.has_managed_loop ? job.restarts.total : job.lost_steps) > 0 && t("stepsLost", { count: integer(job.lost_steps) })),
+    stat(t("restarts"), integer(job.restarts.total), [lostSteps, otherAttempts]),
     stat(t("storedCheckpoint"), committed ? t(job.counts_saves ? "saveNumber" : "atStep", { step: integer(committed.step) }) : MISSING, [committed?.at && ago(committed.at), atRisk]),
   );
 }
@@ -148,6 +176,7 @@ export function renderJob(data) {
     renderRunFacts(data.run, job.results_uri),
     h("div.page", recordsNotice(data.records_error)),
     renderProblems(data),
+    view === "overview" && renderDownload(data.download),
     view === "overview" && renderStats(data),
     TABS[view](data),
   ];
@@ -166,6 +195,6 @@ export function renderArchivedRun(data) {
       run.state === "Failed" && state.language !== "en" && h("div.message", prose(explain(run.reason))),
       h("div.message", t("archive.source", { uri: data.uri }), !run.state && ` ${t("archive.unknown")}`),
     )),
-    view === "logs" ? renderLogs(data) : renderCharts(data),
+    view === "logs" ? renderLogs(data) : [renderDownload(data.download), renderCharts(data)],
   ];
 }

@@ -4,14 +4,21 @@ import { h, readText } from "./dom.js";
 import { MISSING, age, ago, dateTime, duration, explain, integer, lossText, percent, stepText, t } from "./format.js";
 import { getOption, setOptions, state } from "./state.js";
 import {
-  MAX_COMPARED, command, empty, formatDevices, formatLocation, isStalled, jobLink, listWarnings, pill, progressBar,
+  MAX_COMPARED, command, empty, formatDevices, formatLocation, formatRetry, isStalled, jobLink, listWarnings, pill, progressBar,
   prose, statePill, table,
 } from "./widgets.js";
 
 const GROUP_TONES = { attention: "bad", running: "good", waiting: "info", finished: "neutral" };
 const MAX_ROWS = 200;
 
-const listSelected = () => getOption("selected")?.split(",") ?? [];
+const getNamespace = () => state.route.namespace || state.defaultNamespace;
+
+/** A job leaves the selection when it is deleted, because it has no box to untick any more. */
+function listSelected() {
+  const isDeleted = ([section, namespace, name]) =>
+    section === "jobs" && ["*", namespace].includes(getNamespace()) && state.data?.jobs.every((job) => job.namespace !== namespace || job.name !== name);
+  return getOption("selected")?.split(",").filter((path) => !isDeleted(path.split("/"))) ?? [];
+}
 
 /** A link to another list that keeps the filters and the selection. */
 const listLink = (section, namespace) => [`#/${section}/${namespace}`, ...location.hash.split("?").slice(1)].join("?");
@@ -24,7 +31,8 @@ function renderStatus(job) {
   );
   return h("div.status",
     !isRoutine && h("div", h("strong", job.reason), state.language === "zh" && prose(` ${explain(job.reason)}`)),
-    !isRoutine && h("div.cause", prose(job.problem?.cause ?? job.message)),
+    !isRoutine && h("div.cause", prose(job.is_problem_past ? formatRetry(job) : (job.problem?.cause ?? job.message))),
+    job.is_problem_past && h("div.muted", t("lastTry"), prose(job.problem.cause)),
     listWarnings(job).map((warning) => h("span", { title: warning.cause }, pill("warn", [warning.reason, formatLocation(warning)].filter(Boolean).join(" · ")))),
     isStalled(job) ? h("div", h("a", { href: jobLink(job, "failures", job.attempt) }, t("viewStacks"))) : failureLink && h("div.small", failureLink),
   );
@@ -137,7 +145,7 @@ function renderFilter() {
 }
 
 export function renderList(data, placeholder) {
-  const namespace = state.route.namespace || state.defaultNamespace;
+  const namespace = getNamespace();
   const selected = listSelected();
   const open = (name) => (location.hash = `#/jobs/${encodeURIComponent(name.trim() || "*")}`);
   const compare = () => (location.hash = `#/compare?runs=${selected.join(",")}`);
@@ -146,6 +154,7 @@ export function renderList(data, placeholder) {
       h("h1", t("jobs")),
       h("div.tools.grow", data && renderCounts(data.jobs)),
       !state.isLocal && h("label", t("namespace"), h("input", { id: "namespace", value: namespace === "*" ? "" : namespace, placeholder: t("allNamespaces"), onchange: (event) => open(event.target.value) })),
+      h("button", { hidden: !selected.length, onclick: () => setOptions({ selected: null }) }, t("compare.clear")),
       h("button", { id: "compare", disabled: !selected.length, title: t("compare.help"), onclick: compare }, t("compare"), selected.length > 0 && ` (${selected.length})`),
       renderFilter(),
     ),

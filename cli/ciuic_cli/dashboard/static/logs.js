@@ -12,8 +12,9 @@ const MAX_MARKS = 1000; // A long line can have more matches than a call takes a
 const GAP = { notice: true };
 const openedBoxes = new WeakSet();
 let showsAgentLines = true;
-/** What has been read for one route. */
+/** What has been read for one route and one job. A new job can take the name of a deleted one. */
 let view = {};
+const isViewCurrent = () => view.route === state.route && view.uid === state.data.run.uid;
 
 const getRank = () => state.route.argument ?? 0;
 const getSearch = () => getOption("search", "");
@@ -21,8 +22,8 @@ const getSearch = () => getOption("search", "");
 /** Return the requested page of the complete log, or null for the newest lines of a pod. */
 const getPage = () => getOption("page", state.route.section === "runs" || getSearch() ? "1" : null);
 
-function logLink({ rank = getRank(), page = getPage(), search = getSearch() }) {
-  const query = String(new URLSearchParams({ ...(page && { page }), ...(search && { search }) }));
+function logLink({ rank = getRank(), page = getPage(), search = getSearch(), ...target }) {
+  const query = String(new URLSearchParams({ ...(page && { page }), ...(search && { search }), ...target }));
   return pageLink("logs", rank) + (query && `?${query}`);
 }
 
@@ -46,9 +47,9 @@ function appendLines(log, newest) {
 
 /** Start the next read for the current route. Polling does not wait for it, because a search can take minutes. */
 export function loadLog() {
-  if (state.route.view !== "logs") return;
-  if (view.route !== state.route) {
-    view = { route: state.route };
+  if (state.route.view !== "logs" || !state.data) return;
+  if (!isViewCurrent()) {
+    view = { route: state.route, uid: state.data.run.uid };
     document.querySelector(".log-search")?.reset();
   }
   const current = view;
@@ -72,6 +73,14 @@ export function loadLog() {
 /** A box opens at its row of class `start`, or else at its end or its beginning. */
 export const renderLogBox = (id, rows, opensAtEnd) => h("pre.log", { id, tabindex: 0, "aria-label": t("tab.logs"), "data-end": opensAtEnd }, rows);
 
+/** A match can be far from the beginning of its line, so each result of a search scrolls to its own. */
+function scrollToStart(box) {
+  const center = (parent, mark) => mark && (parent.scrollTop = mark.offsetTop - parent.clientHeight / 2);
+  box.scrollTop = box.querySelector(".start")?.offsetTop ?? (box.dataset.end ? box.scrollHeight : 0);
+  center(box, box.querySelector(".target mark"));
+  for (const result of box.querySelectorAll(".result")) center(result, result.querySelector("mark"));
+}
+
 /** Call this before the page is rendered and its result afterwards. A log that was at its end then stays there. */
 export function rememberLogScroll() {
   const listBoxes = () => [...document.querySelectorAll("pre.log")];
@@ -79,7 +88,7 @@ export function rememberLogScroll() {
   return () => {
     for (const box of listBoxes()) {
       if (followed.includes(box)) box.scrollTop = box.scrollHeight;
-      if (!openedBoxes.has(box)) box.scrollTop = box.querySelector(".start")?.offsetTop ?? (box.dataset.end ? box.scrollHeight : 0);
+      if (!openedBoxes.has(box)) scrollToStart(box);
       openedBoxes.add(box);
     }
   };
@@ -90,6 +99,19 @@ function markMatches(text, search) {
   const parts = text.split(pattern);
   const unmarked = parts.splice(2 * MAX_MARKS).join("");
   return [...parts.map((part, index) => (index % 2 ? h("mark", part) : part)), unmarked];
+}
+
+/** A result of a search links to its place in the complete log, where `line` and `mark` of the address point to it. */
+function renderLine(line) {
+  const [search, mark] = [getSearch(), getOption("mark")];
+  const row = line.agent ? "div.muted" : "div";
+  if (line.notice) return h("div.alarm", line.text);
+  if (search) {
+    const href = logLink({ page: line.place[0], search: "", line: line.place[1], mark: search });
+    return h(`${row}.result`, h("span.grow", markMatches(line.text, search)), h("a", { href, "aria-label": t("logs.context") }));
+  }
+  const isTarget = mark && line.place && String(line.place[1]) === getOption("line");
+  return isTarget ? h(`${row}.target`, markMatches(line.text, mark)) : h(row, line.text || " ");
 }
 
 function renderLines({ log, error }) {
@@ -106,7 +128,7 @@ function renderLines({ log, error }) {
     if (isBoundary) attempt = line.attempt;
     return [
       isBoundary && h("div.boundary", `${t("attempt", line)} · ${dateTime(line.time)}`),
-      h(line.notice ? "div.alarm" : line.agent ? "div.muted" : "div", search ? markMatches(line.text, search) : line.text || " "),
+      renderLine(line),
     ];
   });
   return [renderLogBox("log", rows, !page || page === "last"), absence && empty(absence)];
@@ -164,7 +186,7 @@ function renderTools(run) {
 }
 
 export function renderLogs({ run }) {
-  const shown = view.route === state.route ? view : {};
+  const shown = isViewCurrent() ? view : {};
   const title = shown.log?.pod && !getPage() && !state.isLocal ? `${shown.log.pod} · ${shown.log.node}` : t("tab.logs");
   return card(title, renderTools(run), renderNotes(shown), renderLines(shown), renderPager(shown));
 }

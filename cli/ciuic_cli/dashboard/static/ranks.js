@@ -5,7 +5,7 @@ import { age, ago, duration, gibibytes, integer, t } from "./format.js";
 import { state, update } from "./state.js";
 import { card, empty, isActive, jobLink } from "./widgets.js";
 
-const PROBLEMS = ["suspect", "failed", "silent", "outlier", "slow"];
+const PROBLEMS = ["suspect", "failed", "silent", "outlier", "stalled", "slow"];
 const HEALTHS = [...PROBLEMS, "waiting", "starting", "exited", "healthy"];
 const MAX_LISTED = 3;
 const STALE_SECONDS = 30;
@@ -45,7 +45,7 @@ function renderDetails(job, cell) {
   const facts = [
     [t("step"), cell.phase && !hasOnlyLog && t("rank.phase", { step: integer(cell.step), phase: cell.phase })],
     [t("rank.exitCode"), cell.exit_code != null && String(cell.exit_code)],
-    [t("rank.noProgress"), cell.exit_code == null && cell.stalled_seconds >= 5 && duration(cell.stalled_seconds)],
+    [t(hasOnlyLog ? "rank.noOutput" : "rank.noProgress"), cell.exit_code == null && cell.stalled_seconds >= 5 && duration(cell.stalled_seconds)],
     [t("rank.heartbeat"), cell.health === "silent" && t("ago", { time: duration(cell.pod.heartbeat_age_seconds) })],
     [t("metric.slowdown"), cell.slowdown && t("rank.compute", { time: integer(1000 * cell.compute_seconds), ratio: cell.slowdown.toFixed(2) })],
     ["GPU", cell.gpu_busy_percent != null && [`${cell.gpu_busy_percent}%`, gibibytes(cell.gpu_used_bytes), `${integer(cell.gpu_temperature_celsius)} °C`].join(" · ")],

@@ -15,7 +15,7 @@ export const isActive = (job) => !["Complete", "Failed", "Suspended"].includes(j
 export const jobTone = (job) => (isStalled(job) || job.is_blocked ? "bad" : (STATE_TONES[job.state] ?? "neutral"));
 export const listWarnings = (job) => job.other_warnings;
 export const pill = (tone, text) => h(`span.pill.${tone}`, text);
-export const statePill = (job) => pill(jobTone(job), t(`state.${isStalled(job) ? "Stalled" : (job.state ?? "Unknown")}`));
+export const statePill = (job) => pill(jobTone(job), t(`state.${isStalled(job) ? "Stalled" : job.is_blocked ? "Blocked" : (job.state ?? "Unknown")}`));
 export const empty = (title, ...details) => h("div.empty", h("strong", title), details.map((detail) => h("div", typeof detail === "string" ? prose(detail) : detail)));
 export const sum = (values) => values.reduce((total, value) => total + value, 0);
 
@@ -100,6 +100,9 @@ export function formatResume(resume) {
 }
 
 export const formatStep = (job) => (job.approximate_step ? h("abbr", { title: t("approximateStep") }, stepText(job)) : stepText(job));
+
+/** What a job does whose problem was seen only on the pods that it has released. */
+export const formatRetry = (job) => (job.retry_time ? t("released", { time: dateTime(job.retry_time) }) : job.message);
 
 export const suggestion = (step) => step?.command && command(step.command);
 

@@ -25,6 +25,8 @@ def summarize(state, reason, **fields):
         ("Pending", "ImageUnavailable", {}, Urgency.STOPPED),
         ("Pending", "Unschedulable", {}, Urgency.STOPPED),
         ("Pending", "InvalidSpec", {}, Urgency.STOPPED),
+        ("Pending", "EarlierJobBlocked", {}, Urgency.STOPPED),
+        ("Pending", "WaitingForJob", {}, Urgency.WAITING),
         ("Restarting", "Unschedulable", {}, Urgency.STOPPED),
         ("Running", "NoProgress", {}, Urgency.STOPPED),
         ("Failed", "CrashLoop", {"completionTime": RECENTLY}, Urgency.STOPPED),
@@ -48,6 +50,17 @@ def test_released_job_stays_blocked_while_it_tries_again_except_in_a_queue() -> 
     release = {"count": 1, "generation": 1, "blocker": {"reason": "ImageUnavailable", "cause": "It was not found."}}
     assert rate_urgency(summarize("Pending", "WaitingForPods", release=release), NOW) is Urgency.STOPPED
     assert rate_urgency(summarize("Pending", "Queued", release=release), NOW) is Urgency.WAITING
+
+
+@pytest.mark.parametrize(
+    ("reason", "retry_time", "is_past"),
+    [("PodConfigError", RECENTLY, True), ("WaitingForPods", None, True), ("PodConfigError", None, False)],
+)
+def test_problem_of_released_pods_is_past_until_new_pods_meet_it(reason, retry_time, is_past) -> None:
+    blocker = {"reason": "PodConfigError", "cause": "The Secret was not found."}
+    release = {"count": 1, "generation": 1, "blocker": blocker, "retryTime": retry_time}
+    shown = serialize_job(summarize("Pending", reason, release=release, problem=blocker))
+    assert (shown["is_problem_past"], shown["retry_time"]) == (is_past, retry_time)
 
 
 def test_job_has_started_only_if_its_ranks_have() -> None:

@@ -55,6 +55,11 @@ def compare(*runs):
             ["bash", "-ec", "cd /x && LR=2 python a.py --name c"],
             {"LR": ["1", "2"], "--name": ["a b", "c"]},
         ),
+        (
+            ["bash", "-c", "# don't resume\npython a.py --tag a#1 --note '# a' --lr 1 # it's low\necho done\n"],
+            ["bash", "-c", "# don't resume\npython a.py --tag a#2 --note '# b' --lr 2\necho done"],
+            {"--tag": ["a#1", "a#2"], "--note": ["# a", "# b"], "--lr": ["1", "2"]},
+        ),
         (["sh", "-c", "it's"], ["sh", "-c", "it's"], {}),
     ],
 )

@@ -8,6 +8,7 @@ from contextlib import nullcontext, suppress
 from typing import Any
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from ciuic_api.spec.masking import mask_secret_options
@@ -21,7 +22,7 @@ from ciuic_cli.dashboard.rank_grid import Health
 from ciuic_cli.dashboard.server import STATIC, Dashboard, start_server
 from ciuic_store.backends.base import StoreError
 from ciuic_store.backends.directory import DirectoryStore
-from ciuic_store.run_archive import RunArchive
+from ciuic_store.run_archive import RunArchive, RunSummary
 from deepseekjob.cluster import records
 from deepseekjob.cluster.job_log import LogFilter, read_archived_log
 from deepseekjob.cluster.location import RunLocation
@@ -198,6 +199,17 @@ async def test_deleted_jobs_are_read_through_one_connection(client: Client, conn
     assert len(connections) == 1
     stores.close(time.monotonic() + runs.IDLE_SECONDS)
     assert connections == []
+
+
+async def test_newest_deleted_jobs_are_listed_however_many_there_are(client: Client, connections, tmp_path) -> None:
+    names = [f"many-{number:04d}" for number in range(600)]
+    for number, name in enumerate(names):
+        summary = RunSummary(namespace="research", name=name, uid=name, created=client.cluster.now + number, updated=0)
+        directory = tmp_path / "runs/research" / name / "archive/jobs"
+        directory.mkdir(parents=True)
+        (directory / f"{name}.json").write_bytes(msgspec.json.encode(summary))
+    listed = (await client.get("/api/runs/research"))["runs"]
+    assert [run["name"] for run in listed[:600]] == names[::-1]
 
 
 async def test_store_error_is_not_blamed_on_the_cluster(

@@ -44,6 +44,7 @@ export const TEXTS = {
   "records.forbidden": ["Curves, ranks and stack traces need read access to deepseekjobrecords.", "查看曲线、rank 和调用栈需要 deepseekjobrecords 的读取权限。"],
 
   "state.Pending": ["Pending", "等待中"],
+  "state.Blocked": ["Cannot start", "无法启动"],
   "state.Starting": ["Starting", "启动中"],
   "state.Running": ["Running", "运行中"],
   "state.Stalled": ["Stalled", "已停滞"],

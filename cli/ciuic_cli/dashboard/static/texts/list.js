@@ -33,6 +33,7 @@ export const TEXTS = {
   "compare.title": ["Comparison of {count} run(s)", "{count} 个任务的对比"],
   "compare.help": ["Select up to 8 jobs in the list to compare their curves.", "在列表中选择最多 8 个任务以对比曲线。"],
   "compare.select": ["Select {name} for comparison", "选择 {name} 进行对比"],
+  "compare.clear": ["Clear the selection", "清除选择"],
   "compare.metric": ["Metric", "指标"],
   "compare.last": ["Last value", "最新值"],
   "compare.notSet": ["not set", "未设置"],

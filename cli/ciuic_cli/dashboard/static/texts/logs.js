@@ -15,6 +15,7 @@ export const TEXTS = {
   "logs.searching": ["Searching…", "搜索中…"],
   "logs.searched": ["Lines that contain “{search}”, as of {time}.", "包含“{search}”的日志，搜索于 {time}。"],
   "logs.noMatch": ["No line that was read contains this text", "已读取的日志中没有此文本"],
+  "logs.context": ["Context", "上下文"],
   "logs.clear": ["Clear the search", "清除搜索"],
   "logs.newest": ["Newest lines", "最新日志"],
   "logs.complete": ["Complete log", "完整日志"],
