@@ -544,6 +544,9 @@ class InternalState(Schema):
     rollback: PendingRollback | None = None
     saved_generation: int | None = None
     """The metadata.generation of the spec in the job's DeepSeekJobRecord."""
+    first_image: Annotated[str | None, Truncated(1024)] = None
+    """The default image with which a script ran before it was first resumed. The checksum of its program keeps this
+    one, so that a new default does not look like an edit."""
     class_settings: str | None = None
     """The settings that the job's class had when the job got it, as JSON."""
     class_error: Annotated[str | None, Truncated(1024)] = None

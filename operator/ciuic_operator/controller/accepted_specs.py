@@ -1,15 +1,16 @@
-"""Keeps each job's last accepted spec in a DeepSeekJobRecord, so that an edit that cannot be used does not end
-supervision.
+"""Keeps each job's last accepted spec in a DeepSeekJobRecord. An edit is compared with it, and falls back to it if it
+cannot be used.
 
-A spec is accepted when it becomes `status.revision`: the job's pods are built from it. Its record is written once,
-before that status, and `status.internal.savedGeneration` remembers the write. The record is read only by an operator
-that finds an unusable spec and has not seen the accepted one itself.
+A spec is accepted when it becomes `status.revision`: the job's pods are built from it. Its record is written before
+that status, and `status.internal.savedGeneration` remembers the write. The record is read only by an operator that
+finds an edited or unusable spec and has not seen the accepted one itself.
 
 Some errors in a pod template are found only by the API server. An edit of a job that is training is therefore tried
 with a dry run before the planner sees it. A refusal makes the edit unusable like any other error. It is kept only in
 memory, so a new operator repeats the dry run.
 
-A record that cannot be written or read never stops a pass. The request is repeated later.
+A record that cannot be written or read does not stop a pass, and the request is repeated later. Only if the API server
+does not answer a read, the job first waits a short time, because an edit can look larger without the record.
 
 A new job first gets its class (`ciuic_api.spec.job_class`). The class, or the reason why there is none, is written to
 the status before the job is planned. An operator that stops in between repeats the step, and a job never starts without
@@ -36,6 +37,8 @@ from .parse_job import ParsedJob, Refusal
 
 log = logging.getLogger(__name__)
 RETRY_SECONDS = 30.0
+READ_DEADLINE_SECONDS = 30.0
+"""A job waits this long for an API server that does not answer the read of its record."""
 CLASS_RETRY_SECONDS = 10.0
 """A job that cannot get its class asks again after this time."""
 
@@ -57,6 +60,7 @@ class AcceptedSpecs:
         self._classes_listed_at = -math.inf
         self._checked_generations: dict[str, int] = {}
         self._next_read_at: dict[str, float] = {}
+        self._read_deadlines: dict[str, float] = {}
         self._next_write_at: dict[str, float] = {}
 
     async def assign_class(self, uid: str) -> None:
@@ -90,7 +94,10 @@ class AcceptedSpecs:
             self._jobs.update(await self._kube.write_job_status(job.namespace, job.name, version, status))
 
     async def load(self, uid: str) -> None:
-        """Give a cached job its last accepted spec, if it needs that and lacks it."""
+        """Give a cached job its last accepted spec, if it needs that and lacks it.
+
+        Raises Unavailable until the deadline of the read.
+        """
         parsed = self._jobs.get(uid)
         if parsed is None or not parsed.lacks_accepted_spec or self._clock() < self._next_read_at.get(uid, 0.0):
             return
@@ -103,6 +110,9 @@ class AcceptedSpecs:
         except NotFound:
             pass
         except KubeError as error:
+            deadline = self._read_deadlines.setdefault(uid, self._clock() + READ_DEADLINE_SECONDS)
+            if isinstance(error, Unavailable) and self._clock() < deadline:
+                raise
             log.warning("%s/%s: cannot read the last accepted spec: %s", job.namespace, job.name, error)
         if (parsed := self._jobs.get(uid)) is not None and parsed.lacks_accepted_spec:
             self._next_read_at[uid] = self._clock() + RETRY_SECONDS
@@ -146,6 +156,7 @@ class AcceptedSpecs:
     def forget(self, uid: str) -> None:
         self._checked_generations.pop(uid, None)
         self._next_read_at.pop(uid, None)
+        self._read_deadlines.pop(uid, None)
         self._next_write_at.pop(uid, None)
 
     async def _read_job(self, job: Job) -> JsonObject:

@@ -7,6 +7,9 @@ job is built from the last accepted one, with the current run policy, so that su
 - Any other job keeps its pods but gets no new ones until the spec is corrected, because its user expects the edit to
   apply.
 
+An edit is a difference between the hashes of the current spec and those of the accepted one. The stored hashes may come
+from a version with other defaults, so they are computed again. They are used only if the accepted spec is not known.
+
 Without an accepted spec, a placeholder stands in for a spec that cannot be parsed. The planner then refuses a new job,
 and a job that has pods is reported as unmanaged.
 """
@@ -34,6 +37,7 @@ from ciuic_api.spec.size_limits import find_size_error
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, limit_metadata
 from ciuic_api.status.job import JobStatus, State
 from ciuic_operator.model.revision import compute_revision, list_outdated_fields
+from ciuic_operator.model.status import update_status
 from ciuic_operator.model.world import Job
 from ciuic_operator.planner.lifecycle.validation import find_spec_problem
 
@@ -84,11 +88,11 @@ class ParsedJob:
     source: SpecSource | None
     """The spec that `job` was built from: the current one or the last accepted one. It is None for the placeholder."""
     lacks_accepted_spec: bool = False
-    """Whether the current spec cannot be used, and the last accepted one was not given."""
+    """Whether the current spec is edited or cannot be used, and the record of the accepted one may exist."""
     is_update: bool = False
     """Whether the current spec has no known problem and would replace the pods of a job that is training."""
     accepted: SpecSource | None = None
-    """The last accepted spec, while an edit is unusable or may still be refused by a dry run."""
+    """The last accepted spec, if it is known."""
     awaits_class: bool = False
 
     def explain_unmanaged(self, has_pods: bool) -> str | None:
@@ -123,7 +127,7 @@ def parse(
     status = stored.status
     generation = int(metadata.get("generation", 0))
     is_training = status.state in TRAINING_STATES
-    build_job = partial(_build_job, metadata, status, default_image, agent_image)
+    build_job = partial(_build_job, metadata, default_image, agent_image)
     result = partial(
         ParsedJob, version=str(metadata["resourceVersion"]), stored=stored, awaits_class=awaits_class(body)
     )
@@ -133,33 +137,51 @@ def parse(
     # A readable spec is used, unless it would replace working pods with invalid ones.
     if spec is not None:
         source = SpecSource(generation, spec)
-        job = replace(build_job(spec), revision=compute_revision(spec, generation), unknown_fields=unknown_fields)
+        if status.revision is not None and status.revision.generation == generation:
+            accepted = source  # It can differ from its record, because the API server adds the defaults of a new CRD.
+        job = build_job(_hash_again(status, accepted), spec)
+        job = replace(job, revision=compute_revision(spec, generation), unknown_fields=unknown_fields)
         refused = status.class_error
         if refusal is not None and refusal.generation == generation:
             refused = refusal.message
         if refused:
             job = replace(job, problems=((Reason.INVALID_SPEC, refused), *job.problems))
+        lacks_accepted_spec = accepted is None and status.revision is not None and status.next_incarnation > 0
+        current = result(job=job, source=source, accepted=accepted, lacks_accepted_spec=lacks_accepted_spec)
         if not is_training or not list_outdated_fields(job):
-            return result(job=job, source=source)
+            return current
         problem = find_spec_problem(job)
         if problem is None:
-            return result(job=job, source=source, is_update=True, accepted=accepted)
+            return replace(current, is_update=True)
         if accepted is None:
-            return result(job=job, source=source, lacks_accepted_spec=True)
+            return current
         _, error = problem
 
     if accepted is None:
-        job = build_job(_apply_live_settings(PLACEHOLDER, body.get("spec")))
+        job = build_job(status, _apply_live_settings(PLACEHOLDER, body.get("spec")))
         job = replace(job, problems=((Reason.INVALID_SPEC, error),))
         return result(job=job, source=None, lacks_accepted_spec=status.next_incarnation > 0)
 
-    job = build_job(_apply_live_settings(accepted.spec, body.get("spec")))
+    job = build_job(status, _apply_live_settings(accepted.spec, body.get("spec")))
     if is_training:
         error = f"The last edit is not applied because the spec is invalid: {error}"
     else:
         job = replace(job, pod_error=error)
     problems = tuple(dict.fromkeys(((Reason.INVALID_SPEC, error), *job.problems)))
     return result(job=replace(job, problems=problems), source=accepted, accepted=accepted)
+
+
+def _hash_again(status: JobStatus, accepted: SpecSource | None) -> JobStatus:
+    """Return the status with this version's hashes of the accepted spec.
+
+    If they are new, the spec counts as not saved, so the next pass writes both its record and the status.
+    """
+    if accepted is None or status.revision is None or accepted.generation != status.revision.generation:
+        return status  # A record is written before its status, so it can be one edit ahead.
+    revision = compute_revision(accepted.spec, accepted.generation)
+    if revision == status.revision:
+        return status
+    return update_status(status, revision=revision, saved_generation=None)
 
 
 def _apply_live_settings(spec: JobSpec, raw_spec: Any) -> JobSpec:
@@ -172,7 +194,7 @@ def _apply_live_settings(spec: JobSpec, raw_spec: Any) -> JobSpec:
     return spec.model_copy(update={"run_policy": current.run_policy, "alerts": current.alerts})
 
 
-def _build_job(meta: Mapping[str, Any], status: JobStatus, default_image: str, agent_image: str, spec: JobSpec) -> Job:
+def _build_job(meta: Mapping[str, Any], default_image: str, agent_image: str, status: JobStatus, spec: JobSpec) -> Job:
     """Resolve the settings that have several sources, and collect all errors in the order in which they are
     reported."""
     namespace = str(meta["namespace"])

@@ -94,6 +94,11 @@ def list_outdated_fields(job: Job) -> list[str]:
     return [field for field in changed if field in REPLACES_PODS or field in RUN_FIELDS]
 
 
+def has_program_edit(job: Job) -> bool:
+    """Return whether an edit that is not applied yet can change what a script trains."""
+    return any(field.startswith(PROGRAM_FIELDS) for field in list_outdated_fields(job))
+
+
 def has_early_edit(job: Job) -> bool:
     """Return whether a field that checkpoints depend on was edited before the first one was recorded, and is not
     applied yet.
@@ -111,8 +116,8 @@ def has_early_edit(job: Job) -> bool:
 def list_changed_fields(recorded: Revision | None, current: Revision | None) -> list[str]:
     """Return the fields that a user has edited since `recorded`, in alphabetical order.
 
-    Hashes that differ within one generation come from another operator version, so they must not restart any job.
+    Both must be hashed by the same version, because the hashes depend on its defaults.
     """
-    if recorded is None or current is None or recorded.generation == current.generation:
+    if recorded is None or current is None:
         return []
     return sorted({entry.partition("=")[0] for entry in {*recorded.hashes} ^ {*current.hashes}})

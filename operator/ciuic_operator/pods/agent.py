@@ -18,7 +18,7 @@ from ciuic_api.launchers import LaunchMode
 from ciuic_api.schema import quantity_bytes
 from ciuic_api.spec.checkpoint import AutomaticSaveMode, Checkpoint
 from ciuic_api.spec.fingerprint import build_fingerprint, build_former_fingerprint
-from ciuic_api.spec.job import HookMode, JobSpec
+from ciuic_api.spec.job import HookMode
 from ciuic_api.spec.job_class import JobClass
 from ciuic_api.spec.masking import build_archived_spec
 from ciuic_api.spec.pod.merge import merge_template
@@ -126,7 +126,7 @@ def build_agent_config(
         server_url=platform.server_url,
         command=spec.full_command,
         datasets=tuple(Dataset(source=entry.source, path=entry.path) for entry in spec.datasets or ()),
-        program_checksum=_compute_program_checksum(spec),
+        program_checksum=_compute_program_checksum(job),
         memory_limit_bytes=sizing.read_limit_bytes(pod_spec, "memory"),
         disk_limit_bytes=sizing.read_limit_bytes(trainer, "ephemeral-storage"),
         volume_limits=_find_volume_limits(pod_spec, trainer),
@@ -248,7 +248,11 @@ def build_link_key(job: Job) -> str | None:
     return f"{directory}/{LINKS_DIRECTORY}/{job.name}/{job.uid}"
 
 
-def _compute_program_checksum(spec: JobSpec) -> int:
+def _compute_program_checksum(job: Job) -> int:
+    """Hash what the user has said about the program. Checkpoints store the result, so no upgrade may change it."""
+    spec = job.spec
+    if job.status.first_image and not job.has_explicit_image:
+        spec = spec.model_copy(update={"image": job.status.first_image})
     hashes = [item for item in compute_revision(spec, 0).hashes if item.startswith(PROGRAM_FIELDS)]
     return zlib.crc32(" ".join(hashes).encode())
 

@@ -18,6 +18,7 @@ from ciuic_api.wire.messages import AgentState, RunState
 from ciuic_operator import planner
 from ciuic_operator.connections.kube.objects import parse_pod
 from ciuic_operator.controller.parse_job import SpecSource, parse
+from ciuic_operator.model.revision import list_changed_fields
 from ciuic_operator.model.world import World
 from ciuic_operator.pods.builder import build_rank_pod
 from ciuic_store.repository import CheckpointRepository
@@ -46,7 +47,7 @@ def test_spec_and_packed_status_are_read_whole(golden: GoldenCluster, name: str)
     parsed = parse(body, **NEW_IMAGES)
     assert (parsed.stored.error, parsed.job.problems, parsed.job.unknown_fields) == ("", (), ())
     assert "data" in body["status"]["internal"]
-    status = parsed.job.status.to_json()
+    status = parsed.stored.status.to_json()
     assert list(find_losses(unpack_data(body["status"]["internal"]["data"]), status)) == []
     assert list(find_losses(unpack_status(body["status"]), status)) == []
 
@@ -65,6 +66,17 @@ def test_records_are_read_whole_and_the_accepted_spec_is_the_jobs(golden: Golden
         contents[part] = records.parse_record(record, body["metadata"]["uid"], RECORD_MODELS[part])
         assert list(find_losses(unpack_data(record["data"]), msgspec.to_builtins(contents[part]))) == []
     assert SpecSource.from_record(contents["spec"]) == parse(body).source
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_edit_of_the_ttl_during_the_upgrade_changes_no_other_field(golden: GoldenCluster, name: str) -> None:
+    body = golden.read_job(name)
+    stored = {record["metadata"]["name"]: record for record in golden.list_objects(name, records.RECORD_KIND)}
+    accepted = records.parse_record(stored[f"{name}.spec"], body["metadata"]["uid"], records.AcceptedSpec)
+    body["spec"].setdefault("runPolicy", {})["ttlSecondsAfterFinished"] = 86400
+    body["metadata"]["generation"] += 1
+    job = parse(body, **NEW_IMAGES, accepted=SpecSource.from_record(accepted)).job
+    assert list_changed_fields(job.status.revision, job.revision) == []
 
 
 def observe(golden: GoldenCluster, name: str) -> World:

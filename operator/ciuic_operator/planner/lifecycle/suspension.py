@@ -26,7 +26,7 @@ from ciuic_operator.model.plan import (
     make_wait_plan,
     next_attempt,
 )
-from ciuic_operator.model.revision import PROGRAM_FIELDS, has_early_edit, list_changed_fields, list_outdated_fields
+from ciuic_operator.model.revision import has_early_edit, has_program_edit, list_changed_fields, list_outdated_fields
 from ciuic_operator.model.status import (
     find_warning,
     join_sentences,
@@ -152,6 +152,7 @@ def resume_job(world: World, cause: str = "") -> Plan:
         status,
         start_time=timestamp(world.now),
         allocated_at=None,
+        first_image=status.first_image or _find_default_image(world.job),
         image=None,
         agent_image=None,
         failures_without_progress=0,
@@ -162,6 +163,13 @@ def resume_job(world: World, cause: str = "") -> Plan:
     )
     message = f"Resuming the job as attempt {status.attempt}." if status.attempt else "Starting the job."
     return make_plan(world, status, State.PENDING, Reason.RESUMED, f"{cause} {message}".lstrip(), urgent=True)
+
+
+def _find_default_image(job: Job) -> str | None:
+    """Return the image that a script's pods have had, if it is known to be the chart's default."""
+    if job.spec.training is not None or job.has_explicit_image or has_program_edit(job):
+        return None
+    return job.status.image
 
 
 # Updates and retries
@@ -333,7 +341,7 @@ def _adopt_spec(world: World, plan: Plan) -> Plan:
     if plan.status.state is not State.PENDING:
         return plan
     status = plan.status
-    if any(field.startswith(PROGRAM_FIELDS) for field in list_outdated_fields(world.job)):
+    if has_program_edit(world.job):
         status = update_status(status, accepts_changes=False)
     status = update_status(
         accept_restart_request(world.job, status),

@@ -10,15 +10,16 @@ import pytest
 from ciuic_api.reasons import Reason
 from ciuic_api.schedulers.adapter import Eviction, Group, GroupOperation
 from ciuic_api.schedulers.kueue import KUEUE
-from ciuic_api.status.job import JobStatus, State
+from ciuic_api.status.job import JobStatus, Revision, State
 from ciuic_operator import planner
 from ciuic_operator.connections.errors import Forbidden, NotFound, Unavailable
 from ciuic_operator.connections.kube.client import Kube
-from ciuic_operator.controller.accepted_specs import RETRY_SECONDS, AcceptedSpecs
+from ciuic_operator.controller.accepted_specs import READ_DEADLINE_SECONDS, RETRY_SECONDS, AcceptedSpecs
 from ciuic_operator.controller.job_cache import JobCache
 from ciuic_operator.controller.parse_job import ParsedJob, parse
 from ciuic_operator.controller.stored_fields import read_status
 from ciuic_operator.model.plan import ChangeGroup, CreatePod, DeletePod, Plan
+from ciuic_operator.model.revision import list_outdated_fields
 from ciuic_operator.model.status import update_last_failure, update_status
 from ciuic_operator.model.world import SchedulerState
 from ciuic_operator.planner.lifecycle.unmanaged import plan_unmanaged
@@ -41,6 +42,7 @@ class Cluster(Kube):
     record: dict[str, Any] | None = None
     requests: list[str] = field(default_factory=list)
     refuses_writes: bool = False
+    read_error: Exception | None = None
     dry_run: AsyncMock = field(default_factory=lambda: AsyncMock(return_value=None))
     now: float = 0.0
 
@@ -85,6 +87,8 @@ class Cluster(Kube):
 
     async def get_record(self, namespace: str, name: str) -> dict[str, Any]:
         self.requests.append("read")
+        if self.read_error is not None:
+            raise self.read_error
         if self.record is None:
             raise NotFound(name)
         return self.record
@@ -171,6 +175,82 @@ async def test_record_of_an_earlier_revision_is_not_used() -> None:
     cluster.edit(**OVERSIZED)
     cluster.restart_operator()
     assert "spec.args has 97 KiB" in str((await cluster.read()).explain_unmanaged(has_pods=True))
+
+
+TTL = {"runPolicy": {"ttlSecondsAfterFinished": 60}}
+
+
+async def run_under_other_version(**status: Any) -> Cluster:
+    """Return a job that was accepted by an operator which hashes differently."""
+    cluster = Cluster()
+    await cluster.save()
+    cluster.set_status(revision=Revision(generation=1, hashes=("hook=0", "image=0")), **status)
+    cluster.requests.clear()
+    return cluster
+
+
+@pytest.mark.parametrize(("edit", "fields"), [(None, []), (TTL, []), ({"args": ["--lr", "2"]}, ["args"])])
+@pytest.mark.parametrize("state", [State.RUNNING, State.SUSPENDED, State.FAILED])
+async def test_only_the_users_edit_counts_after_an_upgrade(edit: Any, fields: list[str], state: State) -> None:
+    cluster = await run_under_other_version(state=state)
+    if edit:
+        cluster.edit(**edit)
+    cluster.restart_operator()
+    assert list_outdated_fields((await cluster.read()).job) == fields
+    cluster.set_status(step=5)
+    assert list_outdated_fields((await cluster.read()).job) == fields
+    assert cluster.requests == (["read"] if edit else [])
+
+
+async def test_value_that_the_api_server_adds_is_no_edit_and_joins_the_record() -> None:
+    cluster = Cluster()
+    await cluster.save()
+    cluster.body["spec"]["hook"] = {"mode": "Disabled"}
+    cluster.set_status()
+    parsed = await cluster.read()
+    plan = await cluster.specs.save(parsed, planner.plan(world(parsed.job, PODS)))
+    assert plan.urgent and plan.status.revision == parsed.job.revision
+
+    cluster.set_status(revision=plan.status.revision, saved_generation=plan.status.saved_generation)
+    cluster.edit(**TTL)
+    cluster.restart_operator()
+    assert list_outdated_fields((await cluster.read()).job) == []
+
+
+@pytest.mark.parametrize("fault", ["missing", "damaged", "forbidden", "ahead"])
+@pytest.mark.parametrize(("edit", "fields"), [(TTL, []), ({"image": "next"}, ["image"])])
+async def test_stored_hashes_find_the_edit_without_a_usable_record(fault: str, edit: Any, fields: list[str]) -> None:
+    cluster = Cluster()
+    await cluster.save()
+    cluster.edit(**edit)
+    match fault:
+        case "missing":
+            cluster.record = None
+        case "damaged":
+            cluster.record["data"] = "AAAA"
+        case "forbidden":
+            cluster.read_error = Forbidden("no")
+        case "ahead":  # The operator has stopped between the record and the status.
+            parsed = await cluster.read()
+            status = update_status(parsed.job.status, revision=parsed.job.revision)
+            await cluster.specs.save(parsed, Plan(reason=Reason.TRAINING, message="", status=status))
+    cluster.restart_operator()
+    parsed = await cluster.read()
+    assert list_outdated_fields(parsed.job) == fields and parsed.explain_unmanaged(has_pods=True) is None
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+async def test_edit_waits_for_an_unavailable_record_until_a_deadline(recovers: bool) -> None:
+    cluster = await run_under_other_version()
+    cluster.edit(**TTL)
+    cluster.restart_operator()
+    cluster.read_error = Unavailable("no answer")
+    with pytest.raises(Unavailable):
+        await cluster.read()
+    cluster.now += READ_DEADLINE_SECONDS
+    if recovers:
+        cluster.read_error = None
+    assert bool(list_outdated_fields((await cluster.read()).job)) is not recovers
 
 
 def test_unknown_spec_fields_are_named_and_free_form_keys_are_kept() -> None:

@@ -104,16 +104,10 @@ def test_ignored_spec_changes_are_reported() -> None:
     assert ignored(invalid) == "avoid-nodes: no blanks."
 
 
-def edited(persisted: JobStatus, generation: int = 2, **fields: Any) -> Job:
+def edited(persisted: JobStatus, **fields: Any) -> Job:
     """Return a job whose pods were built from the default spec, and whose spec now has these fields."""
     recorded = persisted.model_copy(update={"revision": compute_revision(spec(), 1)})
-    return replace(job(recorded, **fields), revision=compute_revision(spec(**fields), generation))
-
-
-def test_operator_upgrade_that_changes_the_hashes_restarts_nothing() -> None:
-    upgraded = edited(status(), generation=1, image="other")
-    plan = planner.plan(world(upgraded, PODS, {slot: training_report(slot) for slot in (0, 1)}))
-    assert plan.reason is Reason.TRAINING and plan.status.revision == upgraded.revision
+    return replace(job(recorded, **fields), revision=compute_revision(spec(**fields), 2))
 
 
 @pytest.mark.parametrize(
