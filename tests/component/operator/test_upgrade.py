@@ -33,7 +33,7 @@ from tools.processes.waiting import eventually
 
 pytestmark = pytest.mark.suite("components")
 
-SOURCES = ("agent", "api", "operator", "rank", "store")
+SOURCES = ("agent", "api", "operator", "rank", "store", "trainer_image")
 # A factory that msgspec does not know keeps the field from being omitted as a default.
 WIRE_FIELD = "next_field: int = msgspec.field(default_factory=lambda: 1)"
 NEXT_FIELDS = (
@@ -60,6 +60,24 @@ for step in itertools.count(first_step + 1):
     time.sleep(0.2)
     ciuic.progress.step(step)
 """
+REPORTING_SCRIPT = """
+import os, runpy, sys
+from pathlib import Path
+from ciuic import progress
+attempt, report_step = os.environ["CIUIC_ATTEMPT"], progress.step
+
+def step(number):
+    report_step(number)
+    Path(".report").write_text(attempt)
+    Path(".report").replace(f"report-{attempt}.txt")
+    if Path(sys.argv[1]).with_name("finish").exists():
+        sys.exit()
+
+progress.step = step
+runpy.run_path(sys.argv[2])
+"""
+"""Runs the loop in its second argument, leaves a result in each attempt, and ends when a file appears."""
+TRAINER_ENVIRONMENT = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 
 
 @dataclass(frozen=True)
@@ -69,6 +87,10 @@ class Release:
     @property
     def environment(self) -> dict[str, str]:
         return {"PYTHONPATH": os.pathsep.join(str(self.directory / name) for name in SOURCES)}
+
+    @property
+    def stores_results_of_each_attempt(self) -> bool:
+        return any("RESULT_MARK" in path.read_text() for path in (self.directory / "store").rglob("*.py"))
 
     def apply_crds(self, api: ApiServer) -> None:
         crds = subprocess.check_output([sys.executable, "-c", PRINT_CRDS], env=self.environment, cwd=self.directory)
@@ -119,6 +141,9 @@ class RunningJob:
     def list_warnings(self) -> list[str]:
         return [warning["reason"] for warning in self.job.status().get("warnings", ())]
 
+    def set_run_policy(self, **fields: Any) -> None:
+        self.job.kubectl("patch", "dsj/tiny", "--type=merge", "-p", json.dumps({"spec": {"runPolicy": fields}}))
+
     def kill_rank(self) -> int:
         """Kill a rank, and return the attempt that must follow."""
         attempt: int = self.job.status()["attempt"]
@@ -133,10 +158,10 @@ class RunningJob:
 
     async def resume_with_agent(self, release: Release) -> None:
         """Suspend and resume the job, so that another agent restores what the current one has stored."""
-        self.job.kubectl("patch", "dsj/tiny", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": true}}}')
+        self.set_run_policy(suspend=True)
         before = await self.job.wait_for_status("it is suspended", state="Suspended")
         self.use_agent(release)
-        self.job.kubectl("patch", "dsj/tiny", "--type=merge", "-p", '{"spec": {"runPolicy": {"suspend": false}}}')
+        self.set_run_policy(suspend=False)
         after = await self.wait_for_training(before["attempt"] + 1)
         assert after["checkpoints"]["restored"]["step"] == before["checkpoints"]["lastCommitted"]["step"] > 0
 
@@ -161,7 +186,7 @@ async def add_job(own_api: ApiServer, s3: S3Server, tmp_path: Path) -> AsyncIter
     jobs: list[RunningJob] = []
 
     def add(name: str) -> RunningJob:
-        jobs.append(RunningJob(own_api, tmp_path / name, s3.environment()))
+        jobs.append(RunningJob(own_api, tmp_path / name, s3.environment() | TRAINER_ENVIRONMENT))
         return jobs[-1]
 
     yield add
@@ -171,6 +196,10 @@ async def add_job(own_api: ApiServer, s3: S3Server, tmp_path: Path) -> AsyncIter
         print(each.job.status(), each.pods.log())
 
 
+def describe_store(s3: S3Server) -> dict[str, Any]:
+    return {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
+
+
 async def test_upgrade_and_rollback_restart_no_healthy_job_and_recover_killed_ranks(
     own_api: ApiServer, s3: S3Server, add_job: Callable[[str], RunningJob], tmp_path: Path
 ) -> None:
@@ -178,6 +207,8 @@ async def test_upgrade_and_rollback_restart_no_healthy_job_and_recover_killed_ra
     new = build_next_release(tmp_path / "new")
     script = tmp_path / "stepping.py"
     script.write_text(STEPPING_SCRIPT)
+    reporting_script = tmp_path / "reporting.py"
+    reporting_script.write_text(REPORTING_SCRIPT)
     old.apply_crds(own_api)
     healthy = add_job("healthy")
     faulty = add_job("faulty")
@@ -189,11 +220,10 @@ async def test_upgrade_and_rollback_restart_no_healthy_job_and_recover_killed_ra
             each.use_agent(old)
         for each in (healthy, faulty):
             each.job.apply(command=[sys.executable, str(script), str(each.log)], watchdog={"restarts": {"max": 20}})
-        store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
         saving.job.apply(
             nodes=1,
-            command=[sys.executable, str(WORKLOADS / "saving_counter.py"), str(saving.log)],
-            checkpoint={"directory": str(tmp_path / "output"), **store},
+            command=[sys.executable, str(reporting_script), str(saving.log), str(WORKLOADS / "saving_counter.py")],
+            checkpoint={"directory": str(tmp_path / "output"), **describe_store(s3)},
         )
         saving.pods.has_own_directories = True
         for each in (healthy, faulty, saving):
@@ -210,6 +240,7 @@ async def test_upgrade_and_rollback_restart_no_healthy_job_and_recover_killed_ra
 
         await operator.stop()
         attempt = faulty.kill_rank()
+        healthy.set_run_policy(ttlSecondsAfterFinished=86400)
         await operator.start(**new.environment)
         await faulty.wait_for_training(attempt)
         await eventually("the field is known", lambda: "UnknownField" not in healthy.list_warnings(), pause=0.2)
@@ -229,7 +260,62 @@ async def test_upgrade_and_rollback_restart_no_healthy_job_and_recover_killed_ra
             await each.wait_for_training(attempt)
         await saving.resume_with_agent(old)
 
+        saving.log.with_name("finish").touch()
+        status = await saving.job.wait_for_status("it completes", state="Complete")
+        if old.stores_results_of_each_attempt:
+            results = {path.name: path.read_text() for path in s3.find_files("results/**/report-*.txt")}
+            assert results == {f"report-{number}.txt": str(number) for number in range(1, status["attempt"] + 1)}
+
         status = await healthy.wait_for_training(1)
         assert status["restarts"]["total"] == 0 and healthy.job.uids() == pod_uids
         assert healthy.log.read_text().split() == [str(old.directory / "rank/ciuic/__init__.py")] * 2
+        assert operator.logged_errors() == []
+
+
+async def test_built_in_trainer_outlives_an_edit_during_the_upgrade_and_resumes_after_a_rollback(
+    own_api: ApiServer, s3: S3Server, add_job: Callable[[str], RunningJob], tmp_path: Path
+) -> None:
+    old = check_out_baseline(tmp_path / "old")
+    new = build_next_release(tmp_path / "new")
+    spec = {"nodes": 1, "training": {"steps": 100_000, "checkpointEverySteps": 5}, "checkpoint": describe_store(s3)}
+    old.apply_crds(own_api)
+
+    with operator_process(grant(own_api), tmp_path / "operator") as operator:
+        await operator.start(**old.environment)
+        earlier = add_job("earlier")
+        earlier.use_agent(old)
+        earlier.job.apply(**spec)
+        await earlier.wait_for_training(1)
+        pod_uids = earlier.job.uids()
+
+        new.apply_crds(own_api)
+        await operator.stop()
+        earlier.set_run_policy(ttlSecondsAfterFinished=86400)
+        await operator.start(**new.environment)
+        status = await earlier.job.wait_for_status("the edit is seen", observedGeneration=2)
+        assert status["state"] == "Running", status["message"]
+        await earlier.wait_for_training(1)
+        assert earlier.job.uids() == pod_uids
+        earlier.set_run_policy(suspend=True)  # One trainer at a time leaves enough CPU for the rest.
+        await earlier.job.wait_for_status("it is suspended", state="Suspended")
+
+        # This job lacks the defaults of the old CRD, until the rollback adds them.
+        later = add_job("later")
+        later.use_agent(new)
+        later.job.apply(**spec)
+        await later.wait_for_training(1)
+        await eventually("a checkpoint", lambda: "lastCommitted" in later.job.status()["checkpoints"], pause=0.2)
+        pod_uids = later.job.uids()
+
+        old.apply_crds(own_api)
+        await eventually("the field is gone", lambda: "nextFeature" not in later.job.body()["spec"], pause=0.2)
+        await later.wait_for_training(1)
+        await operator.stop()
+        await operator.start(**old.environment)
+        status = await later.wait_for_training(1)
+        assert later.job.uids() == pod_uids
+
+        later.pods.lose(next(iter(later.pods.agents)))
+        resumed = await later.wait_for_training(2)
+        assert resumed["checkpoints"]["restored"]["step"] >= status["checkpoints"]["lastCommitted"]["step"] > 0
         assert operator.logged_errors() == []
