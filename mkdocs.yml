@@ -97,6 +97,9 @@ nav:
       - Python API: reference/python-api.md
       - Reasons: reference/reasons.md
       - reference/metrics.md
+      - reference/files.md
+      - reference/resumes.md
+      - reference/one-machine.md
       - reference/glossary.md
       - Changelog: source/CHANGELOG.md
       - Measurements:

@@ -17,6 +17,7 @@ from tests.support.cli_apps import app, machine_app
 from tests.support.documentation import SAMPLES, TEXTS, complete_spec, extract_script
 
 GUIDES = sorted({Path(page).name for page in TEXTS if page.startswith(("docs/guides/", "docs/zh/guides/"))})
+MAX_WORDS = 1500
 SAMPLE_IDS = [
     f"{page}-{number}" for page, samples in groupby(SAMPLES, itemgetter(0)) for number, _ in enumerate(samples, 1)
 ]
@@ -44,6 +45,13 @@ def test_relative_links_resolve(page: str) -> None:
         target = (ROOT / page).parent / path if path else ROOT / page
         assert target.exists(), link
         assert not anchor or anchor in anchors(target.read_text()), link
+
+
+@pytest.mark.parametrize("page", [page for page in TEXTS if page.startswith(("docs/guides/", "docs/scripts/"))])
+def test_page_for_users_is_short(page: str) -> None:
+    """Words in code blocks count, but the borders of tables do not."""
+    words = [word for word in TEXTS[page].split() if re.search(r"\w", word)]
+    assert len(words) <= MAX_WORDS, f"{page} has {len(words)} words. Move its rare cases to docs/reference."
 
 
 def test_pages_that_the_product_names_exist() -> None:

@@ -1,6 +1,6 @@
 """Every case in which the agent moves, replaces or deletes a user's file. The functions are pure.
 
-The rules are those of the table in docs/scripts/checkpoints.md, in the same order. At a restart, `decide` tries the
+The rules are those of the table in docs/reference/files.md, in the same order. At a restart, `decide` tries the
 first seven for each file, and the first that applies wins. A file to which none applies stays as it is.
 
 A disk that outlives the pod may have other writers, so each rule names the `Evidence` that it needs there. A time or a

@@ -39,10 +39,10 @@ def complete(job: SavingJob) -> dict[str, bytes]:
     return {name.rpartition("/")[2]: data for name, data in read_tree(job.base / "disk-0/.ciuic-out").items()}
 
 
-def test_guide_has_one_row_for_each_rule_in_the_same_order() -> None:
-    guide = (ROOT / "docs/scripts/checkpoints.md").read_text()
+def test_reference_has_one_row_for_each_rule_in_the_same_order() -> None:
+    page = (ROOT / "docs/reference/files.md").read_text()
     numbers = re.findall(r'"""Rule (\d+)\.', Path(file_policy.__file__).read_text())
-    assert re.findall(r"^\| (\d+) \|", guide, re.MULTILINE) == numbers == [str(number) for number in range(1, 11)]
+    assert re.findall(r"^\| (\d+) \|", page, re.MULTILINE) == numbers == [str(number) for number in range(1, 11)]
     assert [str(rule.__doc__).split()[1] for rule in file_policy.RULES] == [f"{number}." for number in range(1, 8)]
 
 
