@@ -505,9 +505,7 @@ class Launcher:
         if not self.command and has_several_ranks and "PYTORCH_ALLOC_CONF" not in self._environ:
             reason = "avoids a cache flush in every step when GPU memory is nearly full"
             defaults["PYTORCH_CUDA_ALLOC_CONF"] = ("expandable_segments:True", reason)
-        # PyTorch 2.10 records nothing by default. This name would take precedence over the user's older one.
-        if self.command and "TORCH_NCCL_TRACE_BUFFER_SIZE" not in self._environ:
-            defaults["TORCH_FR_BUFFER_SIZE"] = ("2000", "the flight recorder shows in which collective ranks hang")
+        defaults |= self._choose_recorder_variable()
         defaults |= {variable.name: (variable.value, variable.reason) for variable in self.preflight_variables}
         variables = []
         for name, (value, reason) in defaults.items():
@@ -517,6 +515,17 @@ class Launcher:
                 reason = "set by the pod or the image"
             variables.append(Variable(name=name, value=value, reason=reason, overridden=is_overridden))
         return tuple(variables)
+
+    def _choose_recorder_variable(self) -> dict[str, tuple[str, str]]:
+        """Turn the flight recorder on, which PyTorch 2.5 to 2.7 and 2.10 leave off by default.
+
+        PyTorch before 2.8 reads only the older name. Later versions prefer the newer one, and warn of the older one.
+        """
+        older, newer = "TORCH_NCCL_TRACE_BUFFER_SIZE", "TORCH_FR_BUFFER_SIZE"
+        setting = (self._environ.get(newer, "2000"), "the flight recorder shows in which collective ranks hang")
+        if parse_vendor(self._config.accelerator).device != "cpu" or older in self._environ:
+            return {older: setting}
+        return {newer: setting} if self.command else {}  # Gloo had no recorder before 2.8.
 
     def filter_environ(self) -> dict[str, str]:
         """Return the container's environment without the variables that only the agent may see."""

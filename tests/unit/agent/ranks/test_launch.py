@@ -112,6 +112,19 @@ def test_listener_is_not_used_for_another_rendezvous_port(tmp_path: Path) -> Non
     assert launcher.get_listener_fd("127.0.0.1:1") is None
 
 
+@pytest.mark.parametrize("command", [("python", "train.py"), ()])
+@pytest.mark.parametrize(
+    ("given", "size"),
+    [({}, "2000"), ({"TORCH_FR_BUFFER_SIZE": "50"}, "50"), ({"TORCH_NCCL_TRACE_BUFFER_SIZE": "0"}, "0")],
+)
+def test_every_pytorch_gets_the_size_of_the_flight_recorder_on_gpus(
+    tmp_path: Path, command: tuple[str, ...], given: dict[str, str], size: str
+) -> None:
+    config = agent_config(command=command, accelerator="nvidia")
+    environ = Launcher(config, CONTAINER_ENV | given, tmp_path, tmp_path).build_environ()
+    assert environ["TORCH_NCCL_TRACE_BUFFER_SIZE"] == size == environ.get("TORCH_FR_BUFFER_SIZE", size)
+
+
 @pytest.mark.parametrize(
     ("given", "size"),
     [({}, "2000"), ({"TORCH_FR_BUFFER_SIZE": "0"}, "0"), ({"TORCH_NCCL_TRACE_BUFFER_SIZE": "0"}, None)],
