@@ -79,6 +79,12 @@ UNSUPPORTED_HEADER_STATUSES = frozenset({304, 400, 403, 404, 405, 501})
 QUOTA_CODES = frozenset({"QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded"})
 LOST_UPLOAD_CODES = frozenset({"NoSuchUpload", "InvalidPart", "InvalidPartOrder", "EntityTooSmall"})
 """The store no longer has the parts of a multipart upload as they were sent, so it must start over."""
+TIMEOUT_CODES = frozenset({"RequestTimeout", "UserNetworkTooSlow"})
+DAMAGED_UPLOAD_CODES = LOST_UPLOAD_CODES | {"IncompleteBody", "BadDigest", "InvalidDigest", "XAmzContentSHA256Mismatch"}
+TOKEN_SERVICE_CODES = frozenset({"Throttling", "IDPCommunicationError"})
+"""These come from STS, while a request renews the credentials of a cloud role."""
+TRANSIENT_CODES = TIMEOUT_CODES | DAMAGED_UPLOAD_CODES | TOKEN_SERVICE_CODES
+"""These come with the status 400, although the same request can succeed later."""
 MAX_ERROR_CHARACTERS = 300
 WRONG_REGION_CODES = frozenset(
     {"PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException"}
@@ -448,6 +454,9 @@ class S3Store(Store):
         message = f"{self.location} returned {status} {code}"
         if detail != code:
             message += f": {detail}"
+        # A response without an S3 error, such as a proxy's page, has its status as the code.
+        if status == 400 and code not in ("", "400", *TRANSIENT_CODES):
+            return StoreRejectedError(f"{message.rstrip('.')}; look up this code in the store's documentation")
         return StoreThrottledError(message) if status in (429, 503) else StoreUnreachableError(message)
 
 

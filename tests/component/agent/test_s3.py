@@ -237,6 +237,7 @@ def test_uploads_do_not_use_trailing_checksums(credentials: None, monkeypatch: p
         (403, "QuotaExceeded", "", "is full (QuotaExceeded): free up space"),
         (507, "XMinioStorageFull", "", "is full (XMinioStorageFull): free up space"),
         (403, "InvalidObjectState", "", "is archived: restore it"),
+        (400, "PublicEndpointForbidden", "Use a CNAME.", "400 PublicEndpointForbidden: Use a CNAME; look up this code"),
         (
             501,
             "NotImplemented",
@@ -251,6 +252,16 @@ def test_rejections_include_a_remedy(
     body = f"<Error><Code>{code}</Code><Message>{message}</Message></Error>"
     client = make_fake_store(monkeypatch, lambda request: response(request.url, status, body))
     with pytest.raises(StoreRejectedError, match=re.escape(expected)):
+        client.put("a", b"1")
+
+
+@pytest.mark.parametrize("code", ["RequestTimeout", "UserNetworkTooSlow", "IncompleteBody", "BadDigest", None])
+def test_bad_request_is_transient_after_a_timeout_or_damage_and_without_a_code(
+    credentials: None, monkeypatch: pytest.MonkeyPatch, code: str | None
+) -> None:
+    body = f"<Error><Code>{code}</Code></Error>" if code else "<html><body>Bad Request</body></html>"
+    client = make_fake_store(monkeypatch, lambda request: response(request.url, 400, body))
+    with pytest.raises(StoreUnreachableError, match="returned 400"):
         client.put("a", b"1")
 
 
