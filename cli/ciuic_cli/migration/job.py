@@ -38,9 +38,9 @@ OMISSION_REASONS = {
     ".policies": "the watchdog restarts all ranks after a failure, and the job is complete when all have succeeded",
     ".volumes": "add the volumes and their mounts to podTemplate",
     "Overrides": "add these settings to podTemplate",
-    "": "DeepSeekJob has no such setting",
+    "": "if you need it, look for its equivalent in docs/reference/api.md",
 }
-"""Explains why a field is not carried over. The first key that is part of the field's path applies."""
+"""Explains why a field is not converted. The first key that is part of the field's path applies."""
 
 
 def is_convertible(document: Any) -> bool:
@@ -54,7 +54,7 @@ def is_convertible(document: Any) -> bool:
 
 
 def convert_job(document: Json, entrypoint: Sequence[str] = (), objects: Sequence[Any] = ()) -> tuple[Json, list[str]]:
-    """Return a DeepSeekJob manifest and notes on what was changed or could not be carried over.
+    """Return a DeepSeekJob manifest and notes on what was changed or could not be converted.
 
     `entrypoint` is the command of a training container that has none, and `objects` may have a TrainJob's runtime.
     Raises ClientError if the manifest is invalid or has no equivalent.
@@ -66,6 +66,8 @@ def convert_job(document: Json, entrypoint: Sequence[str] = (), objects: Sequenc
     template = next(iter(templates.values()))
     container = get_trainer(template)
     accelerator, devices = find_accelerator(container, notes)
+    if accelerator["accelerator"] == "cpu":
+        _refuse_lost_claims(source, templates)
     ranks = _count_ranks(source, container, devices)
     for candidate in templates.values():
         if source.scheduler_name:
@@ -84,7 +86,7 @@ def convert_job(document: Json, entrypoint: Sequence[str] = (), objects: Sequenc
     notes += report_references(spec, build_host_pattern((role.name for role in source.roles), r"\d+"))
     for path in source.omissions:
         reason = next(reason for part, reason in OMISSION_REASONS.items() if part in path)
-        notes.append(f"{path} was not carried over: {reason}.")
+        notes.append(f"{path} was not converted: {reason}.")
     return {"apiVersion": API_VERSION, "kind": KIND, "metadata": metadata, "spec": spec}, list(dict.fromkeys(notes))
 
 
@@ -106,7 +108,7 @@ def _convert_job_metadata(source: Metadata, notes: list[str]) -> Json:
     if not source.name:
         notes.append(f"metadata.generateName became the name {name}, because a job finds its checkpoints by name.")
     notes += [
-        f"{path} was not carried over: it belongs to another controller."
+        f"{path} was not converted: it belongs to another controller."
         for path in source.list_other_fields("metadata")
         if path in ("metadata.ownerReferences", "metadata.finalizers")
     ]
@@ -146,6 +148,17 @@ def _parse_templates(source: Source, entrypoint: Sequence[str], notes: list[str]
         container["command"] = rewritten[: len(command)]
         container["args"] = rewritten[len(command) :]
     return templates
+
+
+def _refuse_lost_claims(source: Source, templates: dict[str, Json]) -> None:
+    """Raise ClientError if a job that would train on CPUs may get GPUs from a claim that is not converted."""
+    paths = [path for path in source.omissions if "resourceclaim" in path.lower()]
+    paths += [name for name, template in templates.items() if get_trainer(template).get("resources", {}).get("claims")]
+    if paths:
+        raise ClientError(
+            f"the claims of {paths[0]} cannot be converted, so the job would train on CPUs; name them in"
+            f" resourceClaims of the pods of {next(iter(templates))}, and in resources.claims of their container"
+        )
 
 
 def _compare_templates(source: Source, templates: dict[str, Json], notes: list[str]) -> None:

@@ -2,9 +2,13 @@
 
 from pydantic import Field
 
+from ciuic_api.spec.pod.validation import find_template_errors
 from deepseekjob.errors import ClientError
 
 from .source import Count, Json, Metadata, Role, Section, Source, Template
+
+RESTART_AGENT_VARIABLES = {"JOBSET_NAME", "POD_NAME"}
+"""JobSet's agent for in-place restarts requires these. Users choose the name and the image of its container."""
 
 
 class JobSpec(Section):
@@ -28,12 +32,14 @@ class ReplicatedJob(Section):
 
 class FailurePolicy(Section):
     max_restarts: Count | None = None
+    restart_strategy: str = ""
 
 
 class Spec(Section):
     replicated_jobs: list[ReplicatedJob]
     failure_policy: FailurePolicy = FailurePolicy()
     suspend: bool | None = None
+    active_deadline_seconds: int | None = None
     ttl_seconds_after_finished: int | None = None
 
 
@@ -51,7 +57,14 @@ def read_job_set(job_set: JobSet, path: str, notes: list[str]) -> Source:
         notes.append(
             f"{path}.failurePolicy.maxRestarts became watchdog.restarts.max, which counts restarts without progress."
         )
-    deadlines = filter(None, (job.template.spec.active_deadline_seconds for job in jobs))
+    if spec.failure_policy.restart_strategy:
+        notes.append(
+            f"{path}.failurePolicy.restartStrategy was not converted: the watchdog restarts all ranks in place."
+        )
+    if spec.failure_policy.restart_strategy == "InPlaceRestart":
+        for role in roles:
+            _remove_restart_agent(role, notes)
+    deadlines = [spec.active_deadline_seconds, *(job.template.spec.active_deadline_seconds for job in jobs)]
     return Source(
         metadata=job_set.metadata,
         roles=roles,
@@ -59,7 +72,7 @@ def read_job_set(job_set: JobSet, path: str, notes: list[str]) -> Source:
         run_policy={
             "suspend": spec.suspend,
             "ttlSecondsAfterFinished": spec.ttl_seconds_after_finished,
-            "activeDeadlineSeconds": min(deadlines, default=None),
+            "activeDeadlineSeconds": min(filter(None, deadlines), default=None),
         },
         restarts=spec.failure_policy.max_restarts,
         omissions=list(spec.list_other_fields(path)),
@@ -74,7 +87,7 @@ def _read_role(job: ReplicatedJob, path: str, notes: list[str]) -> Role:
             " move the earlier step to an init container or to a Job of its own"
         )
     if job.depends_on:
-        notes.append(f"{path}.dependsOn was not carried over: all pods start together.")
+        notes.append(f"{path}.dependsOn was not converted: all pods start together.")
     pods = min(spec.parallelism, spec.completions or spec.parallelism)
     if (spec.completions or 0) > pods:
         raise ClientError(
@@ -86,3 +99,33 @@ def _read_role(job: ReplicatedJob, path: str, notes: list[str]) -> Role:
             f"The {job.replicas} replicas of {path} became one training. If they are independent, use one job for each."
         )
     return Role(job.name, job.replicas * pods, spec.template, f"{path}.template.spec.template")
+
+
+def _remove_restart_agent(role: Role, notes: list[str]) -> None:
+    """Remove the agent, which would wait for JobSet's controller forever, and the rules that restart the containers.
+
+    Raises ClientError if the template is invalid, or if the agent starts the training.
+    """
+    pod = role.template.spec
+    if error := next(find_template_errors({"spec": pod}, role.path), None):
+        raise ClientError(error)
+    for container in list(pod.get("initContainers", ())):
+        is_barrier = container.get("restartPolicy") == "Always" and "startupProbe" in container
+        if is_barrier and _list_variables(container) >= RESTART_AGENT_VARIABLES:
+            pod["initContainers"].remove(container)
+            notes.append(f"The init container {container['name']} was removed: it is JobSet's agent for restarts.")
+    if not pod.get("initContainers"):
+        pod.pop("initContainers", None)
+    for container in pod.get("containers", ()):
+        if _list_variables(container) >= {*RESTART_AGENT_VARIABLES, "WORKER_COMMAND"}:
+            raise ClientError(
+                f"{role.path} starts the training through JobSet's agent for restarts, which needs JobSet's controller;"
+                " make the value of WORKER_COMMAND the container's command, and remove that variable"
+            )
+        if container.pop("restartPolicyRules", None):
+            container.pop("restartPolicy", None)
+            notes.append(f"The restart rules of {container['name']} were removed: the watchdog restarts the ranks.")
+
+
+def _list_variables(container: Json) -> set[str]:
+    return {entry["name"] for entry in container.get("env", ())}

@@ -51,7 +51,7 @@ def read_pytorch_job(document: Json, notes: list[str]) -> Source:
     spec = job.spec
     roles = _read_roles(spec, notes)
     if spec.nproc_per_node == "cpu":
-        notes.append("spec.nprocPerNode cpu was not carried over: set ranksPerNode to the number of processes per pod.")
+        notes.append("spec.nprocPerNode cpu was not converted: set ranksPerNode to the number of processes per pod.")
     world_size = None
     if str(spec.nproc_per_node).isdecimal() and int(spec.nproc_per_node) > 1:
         world_size = sum(role.pods for role in roles) * int(spec.nproc_per_node)
@@ -79,7 +79,7 @@ def _read_roles(spec: Spec, notes: list[str]) -> list[Role]:
             raise ClientError(f"{path} is an unknown replica type; use Master or Worker")
         if replica.restart_policy != "OnFailure":
             notes.append(
-                f"restartPolicy {replica.restart_policy} was not carried over:"
+                f"restartPolicy {replica.restart_policy} was not converted:"
                 " the watchdog restarts all ranks after a failure."
             )
         roles.append(Role(name, replica.replicas, replica.template, f"{path}.template"))

@@ -92,4 +92,4 @@ class Source:
     queue: str | None = None
     priority_class: str | None = None
     omissions: list[str] = field(default_factory=list)
-    """The paths of the fields that are not carried over."""
+    """The paths of the fields that are not converted."""

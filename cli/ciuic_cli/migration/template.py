@@ -140,7 +140,7 @@ def find_accelerator(container: Json, notes: list[str]) -> tuple[Json, int | Non
     if unknown := list(devices):
         notes.append(
             f"accelerator is cpu, because {unknown[0]} is not a known accelerator. If it is one, set accelerator:"
-            " custom, customAccelerator and ranksPerNode."
+            " Custom, customAccelerator and ranksPerNode."
         )
     return {"accelerator": "cpu"}, None
 

@@ -20,7 +20,14 @@ NODE = "node"
 STEP_LABEL = "trainer.kubeflow.org/trainjob-ancestor-step"
 MERGED_LISTS = ("replicatedJobs", "containers", "initContainers")
 """An item of a patch is merged into the item with its name."""
-ITEM_KEYS = {"env": "name", "volumes": "name", "imagePullSecrets": "name", "volumeMounts": "mountPath"}
+ITEM_KEYS = {
+    "env": "name",
+    "volumes": "name",
+    "imagePullSecrets": "name",
+    "resourceClaims": "name",
+    "claims": "name",
+    "volumeMounts": "mountPath",
+}
 """An item of a patch replaces the item with the same key. Other lists are replaced as a whole."""
 
 
@@ -30,12 +37,18 @@ class RuntimeRef(Section):
     api_group: str = ""
 
 
+class Claim(Section):
+    name: str
+    resource_claim_template_name: str
+
+
 class Trainer(Section):
     image: str | None = None
     command: list[str] | None = None
     args: list[str] | None = None
     env: list[Json] | None = None
     resources: Json | None = Field(default=None, alias="resourcesPerNode")
+    resource_claims_per_node: list[Claim] = Field(default_factory=list)
     num_nodes: Count | None = None
     num_proc_per_node: int | str | None = None
 
@@ -165,6 +178,10 @@ def _apply_trainer(trainer: Trainer, pod: Json) -> Json:
     if not _has_keys(pod.get("containers", []), "name"):
         raise ClientError("a container of the runtime or of the job's patches has no name; add it")
     pod |= _merge(pod, {"containers": [{"name": NODE, **fields}]})
+    for claim in trainer.resource_claims_per_node:
+        entry = {"name": claim.name, "resourceClaimTemplateName": claim.resource_claim_template_name}
+        user = {"name": NODE, "resources": {"claims": [{"name": claim.name}]}}
+        pod |= _merge(pod, {"resourceClaims": [entry], "containers": [user]})
     container: Json = next(item for item in pod["containers"] if item["name"] == NODE)
     return container
 

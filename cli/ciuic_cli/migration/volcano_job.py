@@ -10,6 +10,7 @@ from .source import Count, Json, Metadata, Role, Section, Source, Template
 
 REPLACED_PLUGINS = ("pytorch", "env", "svc")
 """A DeepSeekJob has its own variables for what these provide."""
+REPLACED_ARGUMENT = re.compile(r"--?(master|worker|port)([= ]|$)")
 OTHER_FRAMEWORKS = ("mpi", "tensorflow", "ray")
 
 
@@ -53,6 +54,12 @@ def read_volcano_job(document: Json, notes: list[str]) -> Source:
     ]
     omissions = list(spec.list_other_fields("spec"))
     omissions += [f"spec.plugins.{plugin}" for plugin in spec.plugins if plugin not in REPLACED_PLUGINS]
+    omissions += [
+        f"spec.plugins.{plugin} {argument}"
+        for plugin in REPLACED_PLUGINS
+        for argument in spec.plugins.get(plugin, ())
+        if argument.startswith("-") and not REPLACED_ARGUMENT.match(argument)
+    ]
     if spec.min_available not in (None, sum(role.pods for role in roles)):
         omissions.append("spec.minAvailable")
     if spec.max_retry is not None:

@@ -171,3 +171,69 @@ def test_what_is_lost_is_named(objects, text):
 def test_job_without_an_equivalent_is_refused(objects, message):
     with pytest.raises(ClientError, match=message):
         convert(objects)
+
+
+CLAIM = {"name": "cards", "resourceClaimTemplateName": "eight-cards"}
+
+
+def get_pod(objects):
+    return objects[0]["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
+
+
+def test_claims_of_a_train_job_join_those_of_its_runtime():
+    job, runtime = train_job(PLAIN | {"resources": {"claims": [{"name": "nic"}]}})
+    nic = {"name": "nic", "resourceClaimTemplateName": "rdma"}
+    get_pod([runtime["spec"]["template"]])["resourceClaims"] = [nic]
+    job["spec"]["trainer"] |= {"numProcPerNode": 8, "resourceClaimsPerNode": [CLAIM]}
+    spec, notes = convert([job, runtime])
+    pod = spec["podTemplate"]["spec"]
+    assert (spec["accelerator"], spec["ranksPerNode"], pod["resourceClaims"]) == ("nvidia", 8, [nic, CLAIM])
+    assert pod["containers"][0]["resources"] == {"claims": [{"name": "nic"}, {"name": "cards"}]}
+    assert "not converted" not in str(notes)
+
+
+def test_claims_that_are_not_converted_never_give_a_cpu_job():
+    job, runtime = train_job(PLAIN)
+    job["spec"]["resourceClaims"] = [CLAIM]
+    with pytest.raises(ClientError, match=r"claims of spec\.resourceClaims cannot be converted"):
+        convert([job, runtime])
+
+    workers = replicated_job(PLAIN | {"resources": {"claims": [{"name": "cards"}]}}) | {"name": "gpus"}
+    with pytest.raises(ClientError, match="claims of gpus cannot be converted"):
+        convert(job_set(replicated_job(PLAIN), workers))
+
+
+def test_unknown_settings_are_only_said_to_be_not_converted():
+    objects = job_set(WORKERS)
+    objects[0]["spec"]["scheduling"] = {"schedulingPolicy": {"gang": {}}}
+    (note,) = convert(objects)[1]
+    assert note.startswith("spec.scheduling was not converted: if you need it")
+
+    plugins = {"pytorch": ["--master=master", "--port=23456", "--world-size-calculation=gpus"]}
+    (note,) = convert(volcano_job(CONTAINER, plugins=plugins))[1]
+    assert note.startswith("spec.plugins.pytorch --world-size-calculation=gpus was not converted")
+
+
+def test_deadline_of_a_job_set_is_kept():
+    objects = job_set(WORKERS)
+    objects[0]["spec"]["activeDeadlineSeconds"] = 600
+    spec, notes = convert(objects)
+    assert (spec["runPolicy"], notes) == ({"activeDeadlineSeconds": 600}, [])
+
+
+def test_restart_agent_of_a_job_set_is_removed():
+    rules = [{"action": "RestartAllContainers", "exitCodes": {"operator": "NotIn", "values": [0]}}]
+    env = [{"name": name, "value": "a"} for name in ("JOBSET_NAME", "POD_NAME")]
+    proxy = {"name": "proxy", "image": "team/proxy:1", "restartPolicy": "Always", "env": env}
+    agent = proxy | {"name": "barrier", "restartPolicyRules": rules, "startupProbe": {"httpGet": {"port": 8081}}}
+    objects = job_set(replicated_job(CONTAINER | {"restartPolicy": "Never", "restartPolicyRules": rules}))
+    objects[0]["spec"]["failurePolicy"] = {"restartStrategy": "InPlaceRestart"}
+    get_pod(objects)["initContainers"] = [proxy, agent]
+    spec, notes = convert(objects)
+    pod = spec["podTemplate"]["spec"]
+    assert (pod["initContainers"], pod["containers"]) == ([proxy], [{"name": "trainer", "resources": GPUS}])
+    assert "The init container barrier was removed" in str(notes)
+
+    get_pod(objects)["containers"][0]["env"] = [*env, {"name": "WORKER_COMMAND", "value": "torchrun train.py"}]
+    with pytest.raises(ClientError, match="make the value of WORKER_COMMAND the container's command"):
+        convert(objects)
