@@ -49,6 +49,7 @@ COLUMNS = (
     ("Restarts", "integer", ".status.restarts.total", 0),
     ("Step", "integer", ".status.progress.step", 0),
     ("Age", "date", ".metadata.creationTimestamp", 0),
+    ("Warning", "string", ".status.warnings[0].reason", 0),
     ("Loss", "string", ".status.progress.loss", 1),
     ("Tokens/s", "integer", ".status.progress.tokensPerSecond", 1),
     ("Class", "string", ".status.className", 1),

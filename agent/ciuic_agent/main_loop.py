@@ -204,7 +204,7 @@ class MainLoop:
     def _log_news(self, directive: Directive, previous: Directive | None) -> None:
         has_new_slot = previous is None or (previous.slot, previous.nodes) != (directive.slot, directive.nodes)
         if has_new_slot and directive.slot == SPARE:
-            logger.info("this pod is a spare and is waiting for a slot")
+            logger.info("this pod is waiting to take the place of another")
         elif has_new_slot:
             logger.info("this pod is assigned slot %s of %s", directive.slot, directive.nodes or self.pod.config.nodes)
         if directive.restart_boot == self.pod.boot_id and (previous is None or not previous.restart_boot):

@@ -128,9 +128,10 @@ def parse_slot_label(label: str | None) -> int:
     return int(label) if label is not None and label.isdecimal() else NO_SLOT
 
 
-def pod_name(job: str, slot: int, incarnation: int) -> str:
-    """Return the name for a new pod. A promoted spare keeps this name, although its slot and incarnation change."""
-    return f"{job}-{slot_label(slot)}-{incarnation}"
+def pod_name(job: str, slot: int, incarnation: int, *, has_spares: bool = True) -> str:
+    """Return the name for a new pod. One without a slot keeps this name when it gets a slot and a new incarnation."""
+    role = "extra" if slot == SPARE and not has_spares else slot_label(slot)
+    return f"{job}-{role}-{incarnation}"
 
 
 def token_audience(namespace: str, name: str, uid: str) -> str:

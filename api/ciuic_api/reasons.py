@@ -95,7 +95,7 @@ _START_NEW_RUN = "kubectl deepseek restart {job} {n} --new-run"
 _RESUME_SAME_RUN = "kubectl deepseek restart {job} {n} --same-run"
 _DOCTOR = "kubectl deepseek doctor {job} {n}"
 
-_ANOTHER_RUN = Text("Choose another checkpoint.run.", "请更换 checkpoint.run。")
+_ANOTHER_RUN = Text("Apply a new job with another checkpoint.run.", "请使用另一个 checkpoint.run 提交新任务。")
 _CHECK_NODE = Text("If this recurs, check the node.", "如果反复出现，请检查该节点。")
 _FIX_ERROR = Text("Find the error in the rank's log and correct it.", "请在该 rank 的日志中查找错误并修正。")
 _FIX_AND_RETRY = Text(
@@ -552,8 +552,8 @@ class Reason(enum.StrEnum):
         Text("The job's checkpoints were lost with a pod's disk.", "检查点已随 Pod 的磁盘一起丢失。"),
         effect=Text("Training restarts at step 0.", "任务从第 0 步重新开始。"),
         remedy=Text(
-            "Set checkpoint.path, or put checkpoint.directory on a persistent volume that all pods share.",
-            "请设置 checkpoint.path，或将 checkpoint.directory 放在所有 Pod 共享的持久卷上。",
+            "Mount a shared persistent volume at checkpoint.directory, or set checkpoint.path in a new job.",
+            "请在 checkpoint.directory 挂载所有 Pod 共享的持久卷，或在新任务中设置 checkpoint.path。",
         ),
     )
     SHRINKING = Entry(
@@ -666,8 +666,9 @@ class Reason(enum.StrEnum):
         Text("The job's committed checkpoints are no longer available.", "已提交的检查点丢失。"),
         effect=Text("The job does not restart from step 0 automatically.", "任务不会自动从第 0 步重新训练。"),
         remedy=Text(
-            "Recover the checkpoint files and restart the job, or choose another checkpoint.run to start from step 0.",
-            "请恢复检查点文件后重启任务，或更换 checkpoint.run 从头开始。",
+            "Recover the checkpoint files and restart the job."
+            " To start from step 0, apply a new job with another checkpoint.run.",
+            "请恢复检查点文件后重启任务。如需从头开始，请使用另一个 checkpoint.run 提交新任务。",
         ),
         command=_RECREATE,
     )
@@ -688,8 +689,8 @@ class Reason(enum.StrEnum):
         "DeadlineExceeded",
         Severity.CRITICAL,
         Text(
-            "The job has reached its time limit (--time, or runPolicy.activeDeadlineSeconds).",
-            "任务已达到时间上限（--time 或 runPolicy.activeDeadlineSeconds）。",
+            "The job has reached its time limit (runPolicy.activeDeadlineSeconds).",
+            "任务已达到时间上限（runPolicy.activeDeadlineSeconds）。",
         ),
         remedy=Text(
             "Restart the job to continue from its newest checkpoint for the same time again."
@@ -1006,9 +1007,9 @@ class Reason(enum.StrEnum):
         ),
         remedy=Text(
             "To continue the earlier run, copy its checkpoint with `kubectl deepseek checkpoints fork --step`, and"
-            " submit the job again with the name of the copy in checkpoint.run.",
+            " apply a new job with the name of the copy in checkpoint.run.",
             "如需继续之前的 run，请用 `kubectl deepseek checkpoints fork --step` 复制其检查点，"
-            "再将 checkpoint.run 设为副本的名称并重新提交任务。",
+            "再提交一个新任务，并将其 checkpoint.run 设为副本的名称。",
         ),
         command="kubectl deepseek checkpoints list {job} {n}",
         alert=Alerting.ONCE,
@@ -1082,6 +1083,15 @@ class Reason(enum.StrEnum):
         remedy=Text(
             "Make room for the spare, or lower watchdog.spares.", "请为备用 Pod 腾出资源，或调小 watchdog.spares。"
         ),
+        command=_DESCRIBE,
+        alert=Alerting.UNTIL_RESOLVED,
+    )
+    REPLACEMENT_NOT_READY = Entry(
+        "ReplacementNotReady",
+        Severity.WARNING,
+        Text("A pod that should replace another one cannot start.", "用于接替其他 Pod 的新 Pod 无法启动。"),
+        effect=Text("Training continues in the current pods.", "训练在现有 Pod 中继续。"),
+        remedy=Text("Make room for the new pod.", "请为新 Pod 腾出资源。"),
         command=_DESCRIBE,
         alert=Alerting.UNTIL_RESOLVED,
     )
@@ -1228,6 +1238,32 @@ class Reason(enum.StrEnum):
 
 WARNINGS = {reason: reason.entry.alert for reason in Reason if reason.entry.alert is not None}
 """The reasons that can appear in `status.warnings`, each with its alert behavior."""
+
+_LOST_WORK = (
+    Reason.DIVERGED,
+    Reason.NO_PROGRESS,
+    Reason.OUTPUTS_NOT_SAVED,
+    Reason.EXITED_WITHOUT_TRAINING,
+    Reason.RESUME_ABANDONED,
+    Reason.RESUME_UNVERIFIED,
+    Reason.RUN_NOT_CONTINUED,
+    Reason.CHECKPOINT_UNUSED,
+    Reason.CHECKPOINT_STALE,
+    Reason.CHECKPOINT_AT_RISK,
+)
+"""These warnings mean that work is lost, or that the next failure would lose it. The most important one is first."""
+
+
+@functools.lru_cache
+def rank_warning(name: str) -> tuple[int, int, bool, str]:
+    """Return a key that sorts the most important warning first.
+
+    The severity decides, then the loss of work. Warnings that healthy jobs have too come last.
+    """
+    reason = Reason.parse(name)
+    loss = _LOST_WORK.index(reason) if reason in _LOST_WORK else len(_LOST_WORK)
+    return list(Severity).index(reason.entry.severity), loss, reason.entry.alert is Alerting.ON_REQUEST, name
+
 
 HARDWARE_REASONS = frozenset({Reason.GPU_FAULT, Reason.NODE_LOST, Reason.POD_LOST, Reason.NETWORK_PARTITION})
 """Restarts with these reasons are counted as hardware restarts."""

@@ -194,10 +194,10 @@ PEER_ACCESS_UNSUPPORTED = Signature(
     Scope.PROCESS,
     Text("Two GPUs of the node cannot access each other's memory.", "该节点的两块 GPU 无法互相访问显存。"),
     Text(
-        "Check the node with nvidia-smi topo -p2p r."
-        " If its GPUs have no peer access, set NCCL_P2P_DISABLE=1 and turn off features that need it.",
-        "请用 nvidia-smi topo -p2p r 检查该节点。"
-        "如果其 GPU 不支持 P2P 访问，请设置 NCCL_P2P_DISABLE=1 并关闭依赖它的功能。",
+        "Set NCCL_CUMEM_HOST_ENABLE=0, which NCCL 2.24 and later can need on such GPUs."
+        " If the error remains, also set NCCL_P2P_DISABLE=1 and turn off features that need peer access.",
+        "请设置 NCCL_CUMEM_HOST_ENABLE=0，NCCL 2.24 及更高版本在此类 GPU 上可能需要该设置。"
+        "如果仍然报错，请再设置 NCCL_P2P_DISABLE=1，并关闭依赖 P2P 访问的功能。",
     ),
     pattern=r"peer access is not supported between these two devices",
     symptom="`peer access is not supported between these two devices`",

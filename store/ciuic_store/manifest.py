@@ -134,7 +134,7 @@ def read_manifest(data: bytes, checkpoint: CheckpointId) -> Manifest:
         if isinstance(version, int) and version != MANIFEST_VERSION:
             raise UnsupportedVersion(
                 f"checkpoint {checkpoint} has manifest version {version}, but this image supports version"
-                f" {MANIFEST_VERSION}; use the image that wrote it, or choose another checkpoint.run"
+                f" {MANIFEST_VERSION}; use the image that wrote it, or give a new job another checkpoint.run"
             )
         manifest = convert_strictly(stored, Manifest)
     except UnknownFieldsError as error:
@@ -156,7 +156,7 @@ def describe_newer_format(subject: str, error: Exception) -> str:
     detail = "".join(filter(str.isprintable, str(error)[:200]))  # It quotes the store.
     return (
         f"{subject} was written by a newer version of DeepSeekJob ({detail}); use the image or plugin of that version,"
-        " or choose another checkpoint.run"
+        " or give a new job another checkpoint.run"
     )
 
 

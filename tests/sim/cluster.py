@@ -458,7 +458,8 @@ class Cluster:
             operator.refused_at = self.clock.now
             return
         operator.refused_at = -math.inf
-        name = pod_name("tiny", action.slot, action.incarnation)
+        has_spares = bool(self.spec.watchdog and self.spec.watchdog.spares)
+        name = pod_name("tiny", action.slot, action.incarnation, has_spares=has_spares)
         if name in self.names:
             raise Violation(f"pod {name} is created twice")
         if self.spec_error:

@@ -84,7 +84,7 @@ def test_avoided_node_keeps_training_until_there_is_capacity() -> None:
     cluster = start_training(spare_nodes=0)
     avoid(cluster, "node1")
     advance_clock(cluster, 70)
-    assert has_reached_step(cluster, 100) and find_warning(cluster.status, Reason.SPARE_NOT_READY)
+    assert has_reached_step(cluster, 100) and find_warning(cluster.status, Reason.REPLACEMENT_NOT_READY)
     cluster.spare_nodes = 1
     assert_resumes_without_loss(cluster)
 

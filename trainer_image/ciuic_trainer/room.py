@@ -29,7 +29,7 @@ def require_room(
         assert pretrained.spec.pretrained is not None
         names = list_weight_files(pretrained.directory)
         needs.append(plan_download(pretrained.spec.pretrained, pretrained.snapshot, names, env))
-    store_remedy = "use a larger volume in checkpoint.path"
+    store_remedy = "enlarge the volume of checkpoint.path"
     if env.is_local:
         store_remedy = "keep the checkpoints and the export on a larger disk with --store DIRECTORY"
     if env.rank == 0 and run_dir is not None:

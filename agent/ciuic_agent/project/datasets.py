@@ -40,16 +40,16 @@ from ciuic_store.backends.s3 import S3Store
 from ciuic_store.datasets import Chunk, File, Manifest, get_chunk_key, get_manifest_key, list_bucket_objects
 from ciuic_store.local_files import is_plain_path
 
-FIELD = "spec.datasets (--data)"
+FIELD = "spec.datasets"
 ANNOUNCE_SECONDS = 5.0
 MAX_PENDING_BYTES = 128 * 1024**2
 """The chunks that are being downloaded take at most this much of the pod's memory, which may have a low limit."""
 COMPLETE = "complete"
-UPLOAD_AGAIN = "Start the job again with `kubectl deepseek run --data`, which uploads what is missing."
+UPLOAD_AGAIN = "Repeat the command that has uploaded the data. It uploads what is missing."
 RESTORE_OBJECT = "Restore the object, or start a new job."
 MORE_SPACE = (
     "Request enough ephemeral-storage in spec.resources, so that the pod gets a node with room, or keep the data on a"
-    " volume and use --mount."
+    " volume that podTemplate mounts."
 )
 
 
@@ -117,7 +117,9 @@ class _InBucket:
             return run.get(self._record)[0]
         objects, is_file = list_bucket_objects(self.store, self._key)
         if not objects:
-            raise PreparationError(f"The dataset {self._uri} does not exist or is empty.", "Check the URI in --data.")
+            raise PreparationError(
+                f"The dataset {self._uri} does not exist or is empty.", f"Check the source in {FIELD}."
+            )
         with suppress(WriteConflictError):
             run.put(self._record, msgspec.json.encode((objects, is_file)), new=True)
         return run.get(self._record)[0]
@@ -173,7 +175,7 @@ def fetch_datasets(config: AgentConfig, announce: Callable[[str, str | None], No
             remedy = "It is read with the endpoint and the keys of the store."
         except OSError as error:
             cause = f"{subject} cannot be written: {error}."
-            remedy = MORE_SPACE if error.errno in (errno.ENOSPC, errno.EDQUOT) else "Choose another path in --data."
+            remedy = MORE_SPACE if error.errno in (errno.ENOSPC, errno.EDQUOT) else f"Choose another path in {FIELD}."
         raise PreparationError(cause, remedy, is_permanent=not has_run)
 
 

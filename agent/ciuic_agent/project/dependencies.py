@@ -43,7 +43,10 @@ def list_dependencies(project: PythonProject, built: metadata.Distribution | Non
                 common.append(line)
     if unknown := [name for name in names if name not in extras and name not in project.groups]:
         known = ", ".join([*extras, *project.groups]) or "none"
-        raise PreparationError(f"The project has no extra {unknown[0]}.", f"Correct --extra. The project has: {known}.")
+        raise PreparationError(
+            f"The project has no extra {unknown[0]}.",
+            f"Correct the name in code.requirements. The project has: {known}.",
+        )
 
     pending = [*(common or ()), *project.list_group_requirements(names)]
     for name in names:

@@ -576,8 +576,8 @@ def explain_pip_failure(
     if missing and "CERTIFICATE_VERIFY_FAILED" in text:
         return PreparationError(
             f"The pod does not trust the certificate of the package index {index}.",
-            "If the index or a proxy has a private CA, put its certificate into the project as ca.crt, and add"
-            " `-e PIP_CERT=/workspace/ca.crt` to `kubectl deepseek run`.",
+            "If the index or a proxy has a private CA, put its certificate into the project as ca.crt, and give the"
+            " job the environment variable PIP_CERT=/workspace/ca.crt.",
             is_permanent=False,
         )
     broken = re.findall(r"after connection broken by '(\w+)", text)
@@ -586,8 +586,8 @@ def explain_pip_failure(
             f"The package index {index} cannot be reached from the pod ({broken[-1]}).",
             "The pod keeps trying. If this lasts, set packageIndex.url to a mirror that the cluster can reach, in the"
             " job or in its class."
-            f" Without a mirror, run `pip download -d wheels -r {name}` for the image's Python and platform, and add"
-            " `-e PIP_NO_INDEX=1 -e PIP_FIND_LINKS=wheels` to `kubectl deepseek run`.",
+            f" Without a mirror, run `pip download -d wheels -r {name}` for the image's Python and platform, and"
+            " give the job the environment variables PIP_NO_INDEX=1 and PIP_FIND_LINKS=wheels.",
             is_permanent=False,
         )
     if outage := _describe_outage(text, index, name):

@@ -56,11 +56,10 @@ HOLD_SECONDS = 3600.0
 UPDATE_SECONDS = 20.0
 MAX_NAMED_FILES = 3
 MAX_MISSED_SAVES = 5
-EXCLUDE_IT = "exclude it with --checkpoint-exclude or checkpoint.exclude."
 
 UNSHARED_VOLUME = Finding(
     "Checkpoints are lost with any pod, because the pods do not share their directory and there is no checkpoint.path.",
-    "Set checkpoint.path, or put the directory on a volume that all pods mount.",
+    "Put the directory on a volume that all pods mount, or set checkpoint.path in a new job.",
 )
 UNKNOWN_SHARING = Finding(
     "A restart cannot undo an unfinished save, because the pods cannot find out whether they share their directory."
@@ -82,7 +81,8 @@ MISSED_SAVES = Finding(
 UNDECLARED_SAVE = Finding(
     f"A restart would leave {RESUME_ENV} empty and omit checkpoint.resumeArgs, because the job cannot tell which"
     " file or directory to resume from.",
-    "Set checkpoint.directory, and set checkpoint.pattern to the name of the checkpoints, such as last.pt or step-*.",
+    "Set checkpoint.pattern to the name of the checkpoints, such as last.pt or step-*. That needs a"
+    " checkpoint.directory: if the job has none, set both in a new job.",
 )
 
 
@@ -563,16 +563,19 @@ class Attempt:
                 f"{name_files(sorted(self._disk.unreadable))} cannot be stored, because the name is not valid UTF-8."
             )
             findings.append(Finding(cause, "Rename such files."))
+        exclude_it = "add it to checkpoint.exclude."
+        if self._config.project:
+            exclude_it = "exclude it with --checkpoint-exclude or checkpoint.exclude."
         if self._disk.skipped:
             cause = f"{name_files(sorted(self._disk.skipped))} is not stored, because the limit is {MAX_FILES:,} files."
-            findings.append(Finding(cause, f"If you need it, pack its files into archives. Otherwise {EXCLUDE_IT}"))
+            findings.append(Finding(cause, f"If you need it, pack its files into archives. Otherwise {exclude_it}"))
         findings += watcher.outputs.findings
         if watcher.large_directory:
             cause = (
                 f"More than {format_bytes(LARGE_MIRROR_BYTES)} besides the saves is stored for a pod, and a new pod"
                 f" must download it. The largest directory is {watcher.large_directory}."
             )
-            findings.append(Finding(cause, f"If the script can create it again, {EXCLUDE_IT}"))
+            findings.append(Finding(cause, f"If the script can create it again, {exclude_it}"))
         if watcher.unlimited_save:
             name = watcher.unlimited_save.replace("#", "*")
             cause = f"checkpoint.keep does not limit the files {name}, because they are not declared as checkpoints."

@@ -64,10 +64,10 @@ def find_dataset_errors(entries: Sequence[DatasetEntry], template: dict[str, Any
         if not _SOURCE.fullmatch(dataset.source) or not re.fullmatch(r"/([^/].*)?", dataset.path) or ".." in path.parts:
             yield (
                 f"spec.datasets has the source {dataset.source!r:.200} and the path {dataset.path!r:.200};"
-                " write {source: s3://BUCKET/PREFIX, path: /PATH/}, or use `run --data`"
+                " write {source: s3://BUCKET/PREFIX, path: /PATH/}"
             )
             continue
-        subject = f"spec.datasets (--data) puts a dataset at {dataset.path:.200}"
+        subject = f"spec.datasets puts a dataset at {dataset.path:.200}"
         mount = max(filter(directory.is_relative_to, mounts), key=len, default=None)
         needs_own_volume = mount is None and not directory.is_relative_to(DATASETS_PATH)
         covered = [other for other in taken if other.is_relative_to(path)]

@@ -100,8 +100,8 @@ def _describe_resume(dotted: str) -> str:
             "with another checkpoint.run: existing checkpoints require the same model, data, sequence length and seed"
         )
     if dotted in ("checkpoint.path", "checkpoint.run"):
-        return "(it resumes from checkpoints at the new location, or starts at step 0)"
-    return "(it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)"
+        return "(its checkpoints stay at the old location)"
+    return "(to resume from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)"
 
 
 SOURCES_FIELD = "training.data.sources"

@@ -671,7 +671,8 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     """The directory with the exported model or the plain result files of a completed job, such as
     `s3://BUCKET/PREFIX/NAMESPACE/NAME/results/`. It is absent if the job has neither."""
     warnings: Annotated[tuple[JobWarning, ...], Truncated(len(WARNINGS))] = ()
-    """The current problems that do not change the job's state, with at most one entry for each reason."""
+    """The current problems that do not change the job's state, with at most one entry for each reason. The most
+    important one is first, and `kubectl get` shows it."""
     conditions: Annotated[tuple[Condition, ...], Truncated(len(ConditionType))] = ()
     """The state, admission, checkpoint health and resume, for `kubectl wait`. See docs/reference/reasons.md."""
 

@@ -47,6 +47,9 @@ spec:
     - name: Age
       type: date
       jsonPath: .metadata.creationTimestamp
+    - name: Warning
+      type: string
+      jsonPath: .status.warnings[0].reason
     - name: Loss
       type: string
       jsonPath: .status.progress.loss
@@ -2308,7 +2311,7 @@ spec:
                       description: The alerts to send to this receiver. Defaults to all, except for the warnings that healthy
                         jobs also have. See docs/reference/reasons.md.
                       minItems: 1
-                      maxItems: 46
+                      maxItems: 47
                       x-kubernetes-list-type: atomic
                       items:
                         type: string
@@ -2349,6 +2352,7 @@ spec:
                         - GracePeriodTooShort
                         - NodeFlagged
                         - SpareNotReady
+                        - ReplacementNotReady
                         - TransportDegraded
                         - PreflightWarning
                         - TrainerLimited
@@ -2788,7 +2792,8 @@ spec:
               warnings:
                 type: array
                 description: The current problems that do not change the job's state, with at most one entry for each reason.
-                maxItems: 40
+                  The most important one is first, and `kubectl get` shows it.
+                maxItems: 41
                 x-kubernetes-list-type: atomic
                 items:
                   type: object
@@ -3040,8 +3045,8 @@ spec:
           fieldPath: .spec
         - rule: (has(self.spec.className) == has(oldSelf.spec.className) && (!has(self.spec.className) || self.spec.className
             == oldSelf.spec.className)) || oldSelf.?status.?internal.?classError.hasValue()
-          message: className cannot be changed after the job has its class; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: className cannot be changed after the job has its class; delete the job and apply it again (to resume from
+            its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: '((!has(self.spec.training) ? [] : has(self.spec.training.data.sources) ? self.spec.training.data.sources.map(s,
             s.path) : [self.spec.training.data.path]) == (!has(oldSelf.spec.training) ? [] : has(oldSelf.spec.training.data.sources)
@@ -3245,52 +3250,53 @@ spec:
             || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
             && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
           message: checkpoint.path cannot be changed after the job has saved a checkpoint or completed; delete the job and
-            apply it again (it resumes from checkpoints at the new location, or starts at step 0)
+            apply it again (its checkpoints stay at the old location)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.run)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.run))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.run)) || self.spec.checkpoint.run == oldSelf.spec.checkpoint.run))
             || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
             && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
           message: checkpoint.run cannot be changed after the job has saved a checkpoint or completed; delete the job and
-            apply it again (it resumes from checkpoints at the new location, or starts at step 0)
+            apply it again (its checkpoints stay at the old location)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.directory))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.directory)) || self.spec.checkpoint.directory == oldSelf.spec.checkpoint.directory))
             || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
             && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
           message: checkpoint.directory cannot be changed after the job has saved a checkpoint or completed; delete the job
-            and apply it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+            and apply it again (to resume from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME
+            by default)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.s3))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.s3)) || self.spec.checkpoint.s3 == oldSelf.spec.checkpoint.s3))
             || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
             && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
           message: checkpoint.s3 cannot be changed after the job has saved a checkpoint or completed; delete the job and apply
-            it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+            it again (to resume from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.nodes) == has(oldSelf.spec.nodes) && (!has(self.spec.nodes) || self.spec.nodes == oldSelf.spec.nodes))
             || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
             && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
             && (oldSelf.?status.?state.orValue('') in ['Failed', 'Suspended'] || !oldSelf.?status.?internal.?ranksStarted.orValue(false))
           message: nodes cannot be changed while the ranks run, or after the job has saved a checkpoint or completed; delete
-            the job and apply it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that
-            to NAMESPACE/NAME)
+            the job and apply it again (to resume from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME
+            by default)
           fieldPath: .spec
         - rule: (has(self.spec.ranksPerNode) == has(oldSelf.spec.ranksPerNode) && (!has(self.spec.ranksPerNode) || self.spec.ranksPerNode
             == oldSelf.spec.ranksPerNode)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
             && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
             && (oldSelf.?status.?state.orValue('') in ['Failed', 'Suspended'] || !oldSelf.?status.?internal.?ranksStarted.orValue(false))
           message: ranksPerNode cannot be changed while the ranks run, or after the job has saved a checkpoint or completed;
-            delete the job and apply it again (it resumes from its checkpoints; with a command and no checkpoint.run, first
-            set that to NAMESPACE/NAME)
+            delete the job and apply it again (to resume from its checkpoints, give the new job its checkpoint.run, which
+            is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.accelerator) == has(oldSelf.spec.accelerator) && (!has(self.spec.accelerator) || self.spec.accelerator
             == oldSelf.spec.accelerator)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
             && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
             && (oldSelf.?status.?state.orValue('') in ['Failed', 'Suspended'] || !oldSelf.?status.?internal.?ranksStarted.orValue(false))
           message: accelerator cannot be changed while the ranks run, or after the job has saved a checkpoint or completed;
-            delete the job and apply it again (it resumes from its checkpoints; with a command and no checkpoint.run, first
-            set that to NAMESPACE/NAME)
+            delete the job and apply it again (to resume from its checkpoints, give the new job its checkpoint.run, which
+            is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.customAccelerator) == has(oldSelf.spec.customAccelerator) && (!has(self.spec.customAccelerator)
             || self.spec.customAccelerator == oldSelf.spec.customAccelerator)) || oldSelf.?status.?state.orValue('') != 'Complete'
@@ -3298,134 +3304,134 @@ spec:
             || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false)) && (oldSelf.?status.?state.orValue('') in ['Failed',
             'Suspended'] || !oldSelf.?status.?internal.?ranksStarted.orValue(false))
           message: customAccelerator cannot be changed while the ranks run, or after the job has saved a checkpoint or completed;
-            delete the job and apply it again (it resumes from its checkpoints; with a command and no checkpoint.run, first
-            set that to NAMESPACE/NAME)
+            delete the job and apply it again (to resume from its checkpoints, give the new job its checkpoint.run, which
+            is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.training) == has(oldSelf.spec.training) && (!has(self.spec.training) || self.spec.training
             == oldSelf.spec.training)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: training cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: training cannot be changed after the job has completed; delete the job and apply it again (to resume from
+            its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: ((has(self.spec.elastic) && has(self.spec.elastic.minNodes)) == (has(oldSelf.spec.elastic) && has(oldSelf.spec.elastic.minNodes))
             && (!(has(self.spec.elastic) && has(self.spec.elastic.minNodes)) || self.spec.elastic.minNodes == oldSelf.spec.elastic.minNodes))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: elastic.minNodes cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: elastic.minNodes cannot be changed after the job has completed; delete the job and apply it again (to resume
+            from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.code) == has(oldSelf.spec.code) && (!has(self.spec.code) || self.spec.code == oldSelf.spec.code))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: code cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: code cannot be changed after the job has completed; delete the job and apply it again (to resume from its
+            checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.datasets) == has(oldSelf.spec.datasets) && (!has(self.spec.datasets) || self.spec.datasets
             == oldSelf.spec.datasets)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: datasets cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: datasets cannot be changed after the job has completed; delete the job and apply it again (to resume from
+            its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.packageIndex) == has(oldSelf.spec.packageIndex) && (!has(self.spec.packageIndex) || self.spec.packageIndex
             == oldSelf.spec.packageIndex)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: packageIndex cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: packageIndex cannot be changed after the job has completed; delete the job and apply it again (to resume
+            from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.env) == has(oldSelf.spec.env) && (!has(self.spec.env) || self.spec.env == oldSelf.spec.env))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: env cannot be changed after the job has completed; delete the job and apply it again (it resumes from its
-            checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: env cannot be changed after the job has completed; delete the job and apply it again (to resume from its
+            checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.resources) == has(oldSelf.spec.resources) && (!has(self.spec.resources) || self.spec.resources
             == oldSelf.spec.resources)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: resources cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: resources cannot be changed after the job has completed; delete the job and apply it again (to resume from
+            its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.image) == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: image cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: image cannot be changed after the job has completed; delete the job and apply it again (to resume from
+            its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.podTemplate) == has(oldSelf.spec.podTemplate) && (!has(self.spec.podTemplate) || self.spec.podTemplate
             == oldSelf.spec.podTemplate)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: podTemplate cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: podTemplate cannot be changed after the job has completed; delete the job and apply it again (to resume
+            from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.command) == has(oldSelf.spec.command) && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: command cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: command cannot be changed after the job has completed; delete the job and apply it again (to resume from
+            its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.args) == has(oldSelf.spec.args) && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: args cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: args cannot be changed after the job has completed; delete the job and apply it again (to resume from its
+            checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.launchMode) == has(oldSelf.spec.launchMode) && (!has(self.spec.launchMode) || self.spec.launchMode
             == oldSelf.spec.launchMode)) || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: launchMode cannot be changed after the job has completed; delete the job and apply it again (it resumes
-            from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: launchMode cannot be changed after the job has completed; delete the job and apply it again (to resume
+            from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.hook) == has(oldSelf.spec.hook) && (!has(self.spec.hook) || self.spec.hook == oldSelf.spec.hook))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: hook cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: hook cannot be changed after the job has completed; delete the job and apply it again (to resume from its
+            checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.network) == has(oldSelf.spec.network) && (!has(self.spec.network) || self.spec.network == oldSelf.spec.network))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: network cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: network cannot be changed after the job has completed; delete the job and apply it again (to resume from
+            its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.memory) == has(oldSelf.spec.memory) && (!has(self.spec.memory) || self.spec.memory == oldSelf.spec.memory))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: memory cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: memory cannot be changed after the job has completed; delete the job and apply it again (to resume from
+            its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: (has(self.spec.cache) == has(oldSelf.spec.cache) && (!has(self.spec.cache) || self.spec.cache == oldSelf.spec.cache))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: cache cannot be changed after the job has completed; delete the job and apply it again (it resumes from
-            its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: cache cannot be changed after the job has completed; delete the job and apply it again (to resume from
+            its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency)) == (has(oldSelf.spec.checkpoint)
             && has(oldSelf.spec.checkpoint.transferConcurrency)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.transferConcurrency))
             || self.spec.checkpoint.transferConcurrency == oldSelf.spec.checkpoint.transferConcurrency)) || oldSelf.?status.?state.orValue('')
             != 'Complete'
           message: checkpoint.transferConcurrency cannot be changed after the job has completed; delete the job and apply
-            it again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+            it again (to resume from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.secretName))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.secretName)) || self.spec.checkpoint.secretName ==
             oldSelf.spec.checkpoint.secretName)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: checkpoint.secretName cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+            (to resume from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.pattern)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.pattern))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.pattern)) || self.spec.checkpoint.pattern == oldSelf.spec.checkpoint.pattern))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: checkpoint.pattern cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: checkpoint.pattern cannot be changed after the job has completed; delete the job and apply it again (to
+            resume from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.exclude)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.exclude))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.exclude)) || self.spec.checkpoint.exclude == oldSelf.spec.checkpoint.exclude))
             || oldSelf.?status.?state.orValue('') != 'Complete'
-          message: checkpoint.exclude cannot be changed after the job has completed; delete the job and apply it again (it
-            resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+          message: checkpoint.exclude cannot be changed after the job has completed; delete the job and apply it again (to
+            resume from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.completionMarker)) == (has(oldSelf.spec.checkpoint)
             && has(oldSelf.spec.checkpoint.completionMarker)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.completionMarker))
             || self.spec.checkpoint.completionMarker == oldSelf.spec.checkpoint.completionMarker)) || oldSelf.?status.?state.orValue('')
             != 'Complete'
           message: checkpoint.completionMarker cannot be changed after the job has completed; delete the job and apply it
-            again (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+            again (to resume from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.resumeArgs)) == (has(oldSelf.spec.checkpoint) && has(oldSelf.spec.checkpoint.resumeArgs))
             && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.resumeArgs)) || self.spec.checkpoint.resumeArgs ==
             oldSelf.spec.checkpoint.resumeArgs)) || oldSelf.?status.?state.orValue('') != 'Complete'
           message: checkpoint.resumeArgs cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+            (to resume from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
         - rule: ((has(self.spec.checkpoint) && has(self.spec.checkpoint.automaticSaves)) == (has(oldSelf.spec.checkpoint)
             && has(oldSelf.spec.checkpoint.automaticSaves)) && (!(has(self.spec.checkpoint) && has(self.spec.checkpoint.automaticSaves))
             || self.spec.checkpoint.automaticSaves == oldSelf.spec.checkpoint.automaticSaves)) || oldSelf.?status.?state.orValue('')
             != 'Complete'
           message: checkpoint.automaticSaves cannot be changed after the job has completed; delete the job and apply it again
-            (it resumes from its checkpoints; with a command and no checkpoint.run, first set that to NAMESPACE/NAME)
+            (to resume from its checkpoints, give the new job its checkpoint.run, which is NAMESPACE/NAME by default)
           fieldPath: .spec
 ---
 apiVersion: apiextensions.k8s.io/v1

@@ -12,7 +12,7 @@ from rich.text import Text
 from ciuic.protocol.records import AdapterState
 from ciuic.protocol.units import format_bytes, format_duration
 from ciuic_api.launchers import LaunchMode
-from ciuic_api.names import LABEL_WATCHDOG, slot_label
+from ciuic_api.names import LABEL_WATCHDOG, SPARE, slot_label
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity, suggest_run_choices
 from ciuic_api.status.job import AdapterStatus, Failure, ObservedCheckpoint, State
@@ -449,7 +449,8 @@ def _render_pods(job: JobSummary, now: datetime) -> Table:
     for pod in sorted(shown, key=lambda pod: (pod.slot, pod.incarnation)):
         phase = Text(pod.phase, STATE_COLORS.get(pod.phase, "yellow"))
         age = _format_age(pod.created, now)
-        table.add_row(slot_label(pod.slot), pod.name, pod.node or "-", phase, str(pod.restarts), age)
+        index = "-" if pod.slot == SPARE else slot_label(pod.slot)
+        table.add_row(index, pod.name, pod.node or "-", phase, str(pod.restarts), age)
     if len(job.pods) > len(shown):
         hidden = Counter(pod.phase for pod in job.pods if pod not in shown)
         table.add_row("", "and " + ", ".join(f"{count} more {phase}" for phase, count in sorted(hidden.items())))

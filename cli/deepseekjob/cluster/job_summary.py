@@ -4,6 +4,7 @@ The status is read with the operator's own model, but leniently, because the CLI
 operator.
 """
 
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -17,10 +18,8 @@ from ciuic_api.names import (
     LABEL_SLOT,
     LABEL_WATCHDOG,
     MAX_REQUEST_CHARACTERS,
-    SPARE,
     parse_node_names,
     parse_slot_label,
-    slot_label,
 )
 from ciuic_api.reasons import Alerting, Reason, suggest_command
 from ciuic_api.status.job import TERMINAL, ExclusionReason, Figure, JobStatus, State, flatten_fields
@@ -304,11 +303,12 @@ def _parse_pod(body: Json) -> PodSummary:
     container = get_container_status(body)
     state = container.get("state") or {}
     restarts = container.get("restartCount", 0)
-    number = metadata["name"].rpartition(f"-{slot_label(SPARE)}-")[2]
+    # A pod that was created without a slot has its first incarnation only in its name.
+    promoted = re.search(r"-(?:spare|extra)-(\d+)$", metadata["name"])
     return PodSummary(
         name=metadata["name"],
         slot=parse_slot_label(labels.get(LABEL_SLOT)),
-        incarnation=int(number if number.isdecimal() else labels.get(LABEL_INCARNATION, -1)),
+        incarnation=int(promoted[1] if promoted else labels.get(LABEL_INCARNATION, -1)),
         node=(body.get("spec") or {}).get("nodeName", ""),
         phase=_get_pod_phase(metadata, status, state),
         running="running" in state,

@@ -202,7 +202,8 @@ class Executor:
             except Unavailable:
                 raise
             except KubeError as error:
-                cause = _explain_rejection(job, pod_name(job.name, slot, incarnation), error)
+                name = pod_name(job.name, slot, incarnation, has_spares=job.has_spares)
+                cause = _explain_rejection(job, name, error)
                 if isinstance(error, Invalid) or POD_SECURITY_TEXT in cause:
                     return f"the API server rejects its pods: {cause[:MAX_REFUSAL_CHARACTERS]}"
                 # For example, the current pods still use the namespace's quota.
@@ -324,7 +325,7 @@ class Executor:
 
     async def _create_pod(self, job: Job, action: CreatePod, batch: _CreationBatch) -> None:
         """Build one pod, add it to the job's groups and create it. A refusal is recorded for the next plan."""
-        name = pod_name(job.name, action.slot, action.incarnation)
+        name = pod_name(job.name, action.slot, action.incarnation, has_spares=job.has_spares)
         try:
             body = self._build_pod(job, action.slot, action.incarnation)
         except Invalid as error:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
-from ciuic_api.reasons import Reason
+from ciuic_api.reasons import Reason, rank_warning
 from ciuic_api.schema import Schema, Truncated
 from ciuic_api.status.job import (
     CONDITION_STATES,
@@ -138,12 +138,12 @@ def find_warning(status: JobStatus, reason: str) -> JobWarning | None:
 def replace_warning(status: JobStatus, reason: str, warning: JobWarning | None) -> JobStatus:
     """Add or replace the warning with this reason, or remove it if `warning` is None.
 
-    The list stays sorted by reason.
+    The most important warning stays first.
     """
     warnings = [other for other in status.warnings if other.reason != reason]
     if warning is not None:
         warnings.append(warning)
-    return update_status(status, warnings=tuple(sorted(warnings, key=lambda entry: entry.reason)))
+    return update_status(status, warnings=tuple(sorted(warnings, key=lambda entry: rank_warning(entry.reason))))
 
 
 def get_lineage_tip(status: JobStatus) -> int | None:

@@ -251,6 +251,10 @@ class Job:
             and checkpoint.save_overhead_fraction > 0
         )
 
+    @property
+    def has_spares(self) -> bool:
+        return self.watchdog_config.spares > 0
+
     def restarts_on(self, detector: Detector) -> bool:
         """Return whether the given fault detector is allowed to restart ranks that are still running."""
         return self.watchdog and self.watchdog_config.restarts_on(detector)
@@ -541,6 +545,11 @@ class World:
     """Whether a person has started the job as a command, and can repeat that command after an early failure."""
     local_command: LocalCommand | None = None
     """This is set if that person has given a command of their own, which is restarted only to continue."""
+
+    @property
+    def is_started_by_command(self) -> bool:
+        """Whether messages may name options of `run`. Only that command uploads code."""
+        return self.is_attended or self.job.spec.code is not None
 
     @cached_property
     def active_pods(self) -> tuple[Pod, ...]:

@@ -372,7 +372,7 @@ def _reserve_memory_tier(job: Job, pod: PodBody) -> None:
 
 def _set_identity(job: Job, pod: PodBody, slot: int, incarnation: int) -> None:
     metadata = pod["metadata"]
-    metadata["name"] = names.pod_name(job.name, slot, incarnation)
+    metadata["name"] = names.pod_name(job.name, slot, incarnation, has_spares=job.has_spares)
     metadata["namespace"] = job.namespace
     metadata["labels"] |= {
         names.LABEL_JOB: job.name,

@@ -176,7 +176,9 @@ def _suggest_accelerator(world: World, message: str) -> str | None:
     if has_run:
         return remedy
     remedy += " If the cluster offers them through DRA, add a claim to podTemplate."
-    return f"{remedy} To train on CPUs, set accelerator: cpu (--gpus 0 for `run`)."
+    if world.is_started_by_command:
+        return f"{remedy} To train on CPUs, use --gpus 0."
+    return f"{remedy} To train on CPUs, set accelerator: cpu."
 
 
 def _find_remedy(remedies: dict[str, str], message: str) -> str | None:

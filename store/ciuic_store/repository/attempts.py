@@ -45,7 +45,7 @@ class AttemptLog:
             return None  # Retention has deleted it since the listing.
         except msgspec.DecodeError as error:
             raise StoreRejectedError(
-                f"{key} cannot be read ({error}): restore the object, or choose another checkpoint.run"
+                f"{key} cannot be read ({error}): restore the object, or give a new job another checkpoint.run"
             ) from error
 
     def record_lineage(self, attempt: int, lineage: Sequence[Attempt]) -> None:

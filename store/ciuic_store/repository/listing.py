@@ -44,8 +44,8 @@ class OwnedListing:
             if first["uid"] != match["uid"]:
                 raise AmbiguousOwnerError(
                     f"{first[0]} and {match[0]} in {self._store.get_uri(self._layout.prefix)} are from"
-                    " different jobs with the same attempt number: delete the objects of one job, or choose another"
-                    " checkpoint.run"
+                    " different jobs with the same attempt number: delete the objects of one job, or give a new job"
+                    " another checkpoint.run"
                 )
         return matches
 

@@ -142,7 +142,7 @@ async def test_a_spare_takes_the_slot_of_a_lost_pod(
     await agent_server.send_directive(7, spare_directive)  # a delayed directive from before the promotion
     assert choice.checkpoint == CheckpointId(2, 1), choice
     await job.start_attempt(2, choice.checkpoint, tiers=("Store", "Store"))
-    await spare.wait_for_log("this pod is a spare and is waiting for a slot\n")
+    await spare.wait_for_log("this pod is waiting to take the place of another\n")
     await spare.wait_for_log("slot 0 of 2\n")
 
 

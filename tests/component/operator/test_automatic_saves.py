@@ -57,7 +57,8 @@ class Training:
         return [path for pod in self.control.iterdir() for path in find_saves(pod, pattern)]
 
     def prefers_automatic_saves(self) -> bool:
-        directories = (agent.scratch / "attempt-1" for name, agent in self.pods.agents.items() if "spare" not in name)
+        first_pods = (agent for name, agent in self.pods.agents.items() if name.split("-")[-2].isdecimal())
+        directories = (agent.scratch / "attempt-1" for agent in first_pods)
         return all(
             (orders := read_instruction(directory, Orders)) and orders.prefers_automatic for directory in directories
         )

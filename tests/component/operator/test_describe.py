@@ -5,7 +5,13 @@ import math
 
 import pytest
 
+from ciuic_api.reasons import Reason
+from ciuic_api.status.job import JobStatus
+from ciuic_api.status.problems import JobWarning
+from ciuic_api.stored_status import pack_status
+from ciuic_operator.model.status import replace_warning
 from tests.support.processes.live_job import LiveJob
+from tools.processes.api_server import get_jobs_path
 from tools.processes.operator_process import OperatorProcess
 from tools.processes.waiting import eventually
 
@@ -37,3 +43,14 @@ async def test_description_of_a_minimal_spec_fits_on_two_screens(
     assert ranks.split() == [str(rank) for rank in range(1, failures + 1)]
     for condition in ("Admitted", "CheckpointHealthy=Unknown", "ResumeVerified=Unknown"):
         await asyncio.to_thread(job.kubectl, "wait", "dsj/tiny", f"--for=condition={condition}", "--timeout=0")
+
+
+async def test_list_of_jobs_shows_the_most_important_warning(job: LiveJob) -> None:
+    job.apply(nodes=2)
+    assert job.kubectl("get", "dsj").split()[7:9] == ["AGE", "WARNING"]
+
+    status = JobStatus()
+    for reason in (Reason.CHECKPOINT_AT_RISK, Reason.RESUME_UNVERIFIED, Reason.TRAINER_WARNING):
+        status = replace_warning(status, reason, JobWarning(reason=reason, cause="", since="2026-11-30T12:00:00Z"))
+    job.api.write("PATCH", f"{get_jobs_path(job.namespace)}/tiny/status", {"status": pack_status(status.to_json())})
+    assert job.kubectl("get", "dsj").split()[-1] == "ResumeUnverified"

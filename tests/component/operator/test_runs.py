@@ -103,7 +103,7 @@ async def test_unfinished_run_is_continued_as_advised_after_the_new_run_has_save
     await submit_and_save()
     assert "restored" not in job.status()["checkpoints"]
     (remedy,) = (warning["remedy"] for warning in job.status()["warnings"] if warning["reason"] == "RunNotContinued")
-    fork, setting, _ = re.findall("`([^`]*)`", remedy)
+    fork, setting = re.findall("`([^`]*)`", remedy)
     monkeypatch.setattr("ciuic_cli.commands.checkpoints.run_in_pod", run_without_pod)
     result = CliRunner().invoke(app, [*fork.split()[2:], f"--kubeconfig={job.api.kubeconfig}"])
     assert result.exit_code == 0, result

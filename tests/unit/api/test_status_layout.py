@@ -65,7 +65,9 @@ def test_printer_columns_refer_to_existing_status_fields() -> None:
         if column["jsonPath"].startswith(".status."):
             node = SCHEMA
             for name in column["jsonPath"].split(".")[1:]:
-                node = node["properties"][name]
+                node = node["properties"][name.removesuffix("[0]")]
+                if name.endswith("[0]"):
+                    node = node["items"]
             assert node["type"] == column["type"]
 
 

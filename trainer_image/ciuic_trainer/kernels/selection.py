@@ -74,7 +74,7 @@ def enable_kernels(engine: Engine, training: Training, device: Device, dtype: to
             size = format_bytes(memory_estimate.estimate_logits_bytes(logits, dtype.itemsize))
             kernels.warnings.append(
                 f"Computing the loss without chunks, which takes {size} of memory, because {error}. If memory runs out,"
-                " lower microBatchSize or sequenceLength."
+                " lower microBatchSize."
             )
 
     if training.document_masking:

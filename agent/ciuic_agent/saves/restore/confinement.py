@@ -81,8 +81,8 @@ def confine_plan(
     for directory in directories:
         if not _is_trusted(directory, trusted):
             advice = (
-                "It comes from another namespace or cluster, or it was modified. If your script saves there, create the"
-                " job again with a checkpoint.directory that contains this directory"
+                "It comes from another namespace or cluster, or it was modified. If your script saves there, apply a"
+                " new job with a checkpoint.directory that contains this directory"
             )
             if signer.project:
                 advice = "If your command saves there, name that directory with --checkpoint-directory"

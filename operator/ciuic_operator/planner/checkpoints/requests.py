@@ -38,7 +38,7 @@ NO_AUTOMATIC_SAVES = SaveLimitation(
     remedy="Save often in the script.",
 )
 NOT_TRAINING = SaveLimitation(cause="The job is not training.", remedy="Try again when its state is Running.")
-NOT_MANAGED = SaveLimitation(cause="The job has no place for checkpoints.", remedy="Set checkpoint.path.")
+NOT_MANAGED = SaveLimitation(cause="The job has no place for checkpoints.", remedy="Set checkpoint.path in a new job.")
 NO_AGREEMENT = SaveLimitation(cause="The request did not reach all ranks in time.", remedy="Try again.")
 INTERRUPTED = SaveLimitation(cause="The ranks stopped before the checkpoint was complete.", remedy="Try again.")
 TIMED_OUT = SaveLimitation(

@@ -143,7 +143,10 @@ def _is_work_done(world: World) -> bool:
 
 def _describe_time_limit(world: World) -> str:
     seconds = int(seconds_since(world.job.status.allocated_at, world.now))
-    return f"The job has reached its time limit after {seconds} s (--time, or runPolicy.activeDeadlineSeconds)."
+    setting = "runPolicy.activeDeadlineSeconds"
+    if world.is_started_by_command:
+        setting = f"--time, or {setting}"
+    return f"The job has reached its time limit after {seconds} s ({setting})."
 
 
 def enforce_deadlines(world: World) -> Plan | None:

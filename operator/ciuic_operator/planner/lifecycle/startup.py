@@ -126,13 +126,14 @@ def _start_new_run(world: World, run: RunState, cause: str) -> Plan:
     )
     status = update_status(world.job.status, attempt=attempt, run_start=attempt)
     if run.manifests and not run.has_completed:
-        notice = _describe_unfinished_run(world.job, run.manifests[0])
+        notice = _describe_unfinished_run(world, run.manifests[0])
         status = set_warning(world, status, Reason.RUN_NOT_CONTINUED, notice)
     return make_plan(world, status, State.PENDING, Reason.STARTING_NEW_RUN, message, urgent=True)
 
 
-def _describe_unfinished_run(job: Job, newest: CheckpointId) -> Notice:
+def _describe_unfinished_run(world: World, newest: CheckpointId) -> Notice:
     """Advise a fork, because the default name of the run refers to the new run from now on."""
+    job = world.job
     suffix = f"-a{newest.attempt}"
     name = job.name[: MAX_JOB_NAME - len(suffix)] + suffix
     run = default_run(job.namespace, name)
@@ -142,9 +143,11 @@ def _describe_unfinished_run(job: Job, newest: CheckpointId) -> Notice:
     )
     remedy = (
         f"To continue from it, run `kubectl deepseek checkpoints fork {job.name} {run} --step {newest} -n"
-        f" {job.namespace}`. Then delete this job, and submit it again with `checkpoint.run:"
-        f" {run}`, or with `run --name {name} --resume {name}`."
+        f" {job.namespace}`. Then delete this job, and submit it again with `checkpoint.run: {run}`"
     )
+    if world.is_started_by_command:
+        remedy += f", or with `run --name {name} --resume {name}`"
+    remedy += "."
     return Notice(cause, remedy=remedy)
 
 

@@ -116,7 +116,7 @@ def list_unapplied_settings(world: World) -> list[str]:
             continue
         unapplied = scheduler.list_unapplied_settings(world.job.scheduler_request, group)
         if not _has_quota_for_new_pods(world, scheduler) and not list_outdated_fields(world.job):
-            unapplied.append(f"New pods need other resources than {scheduler.name} admitted, so no spare is added.")
+            unapplied.append(f"New pods need other resources than {scheduler.name} admitted, so no pod is added.")
         messages += [f"{setting} {remedy}" for setting in unapplied]
         if error := world.schedulers[scheduler].write_error:
             messages.append(f"Cannot update the job's {scheduler.name} {scheduler.kind}: {error}")

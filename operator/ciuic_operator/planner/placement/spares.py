@@ -5,6 +5,8 @@ waits.
 
 A move is requested by excluding the pod's node, and has no other state. It raises the number of spares, and the pod is
 drained once they are ready. See docs/design/recovery.md.
+
+A job without `watchdog.spares` thus also has such pods at times. Its messages call them replacements.
 """
 
 from dataclasses import replace
@@ -70,10 +72,11 @@ def promote_spares(world: World) -> Plan | None:
         for index, (slot, pod) in enumerate(promotions)
     )
     status = update_status(status, next_incarnation=first + len(promotions))
-    message = " ".join(f"Promoted spare pod {pod.name} to replace pod {slot}." for slot, pod in promotions[:4])
-    return make_plan(
-        world, status, starting_state(status), Reason.SPARE_PROMOTED, message, actions=actions, urgent=True
-    )
+    reason, template = Reason.CREATING_PODS, "The new pod {name} replaces pod {slot}."
+    if world.job.has_spares:
+        reason, template = Reason.SPARE_PROMOTED, "Promoted spare pod {name} to replace pod {slot}."
+    message = " ".join(template.format(name=pod.name, slot=slot) for slot, pod in promotions[:4])
+    return make_plan(world, status, starting_state(status), reason, message, actions=actions, urgent=True)
 
 
 def reconcile_spares(world: World, plan: Plan) -> Plan:
@@ -94,7 +97,7 @@ def reconcile_spares(world: World, plan: Plan) -> Plan:
     usable = [pod for pod in world.spares if not _needs_replacement(world, pod)]
     usable.sort(key=lambda pod: pod not in world.handoff_spares.values())
     surplus = [pod for pod in world.spares if pod not in usable[:desired]]
-    actions: list[Action] = [*delete_pods(surplus, "the spare is unusable or no longer needed")]
+    actions: list[Action] = [*delete_pods(surplus, "it is unusable or no longer needed")]
     missing = desired - len(usable)
     # A spare that is built from an edited spec would not match the other pods.
     if missing > 0 and _may_create_spares(world) and not list_outdated_fields(world.job):
@@ -128,23 +131,29 @@ def count_expected_spares(world: World) -> int:
     return starting + max(0, count_replacements(world) - len(usable))
 
 
-def check_spares(world: World, status: JobStatus) -> Detection:
-    """Report the first problem with a spare that needs an administrator. `status` is the one about to be persisted."""
-    if status.state in INACTIVE_STATES:
+def check_spares(reason: Reason, world: World, status: JobStatus) -> Detection:
+    """Report the first problem with a spare that needs an administrator, if `reason` is this job's name for that.
+
+    `status` is the one about to be persisted.
+    """
+    own_reason, noun = Reason.REPLACEMENT_NOT_READY, "replacement"
+    if world.job.has_spares:
+        own_reason, noun = Reason.SPARE_NOT_READY, "spare"
+    if status.state in INACTIVE_STATES or reason is not own_reason:
         return None
     if world.pod_rejection:
         desired = _count_missing_nodes(world) + max(world.job.watchdog_config.spares, len(list_planned_moves(world)))
         if len(world.spares) < desired:
-            return Notice(join_sentences(f"Cannot create a spare pod: {world.pod_rejection}"))
+            return Notice(join_sentences(f"Cannot create a {noun} pod: {world.pod_rejection}"))
     pod = next((pod for pod in world.spares if _describe_problem(world, pod)), None)
     if pod is None:
         return None
-    cause = join_sentences(f"A spare is not ready: {_describe_problem(world, pod)}")
+    cause = join_sentences(f"A {noun} is not ready: {_describe_problem(world, pod)}")
     if not pod.unschedulable:
         return Notice(cause)
     # The scheduler's message contains node counts. Keeping the first one avoids an event for each change.
     findings = (f"{pod.name}/{Reason.UNSCHEDULABLE}",)
-    reported = find_warning(status, Reason.SPARE_NOT_READY)
+    reported = find_warning(status, reason)
     if reported is not None and reported.findings == findings:
         return KEEP
     return Notice(cause, findings=findings)

@@ -158,6 +158,8 @@ def _end_early(world: World, status: JobStatus, fault: Fault) -> Plan | None:
         return None  # The user has asked for a restart.
     if world.job.capabilities.has_managed_loop and fault.exit_code == CONFIGURATION_EXIT_CODE:
         remedy = "Correct the job's file and apply it again. If you only change the data, restart the job."
+        if status.last_checkpoint or status.last_committed:
+            remedy += " The job has a checkpoint, so another model, dataset, sequence length or size needs a new job."
         if world.is_attended:
             remedy = "Correct what the error names, and repeat the command."
         fault = replace(fault, remedy=remedy)
@@ -183,10 +185,10 @@ def enforce_restart_limit(world: World, status: JobStatus, fault: Fault) -> Plan
     limit = world.job.watchdog_config.restarts.max
     if status.failures_without_progress <= limit:
         return None
-    note = (
-        f"The job has reached its limit of {format_count(limit, 'restart')} without a newer checkpoint"
-        " (watchdog.restarts.max, or --max-restarts)."
-    )
+    setting = "watchdog.restarts.max"
+    if world.is_started_by_command:
+        setting += ", or --max-restarts"
+    note = f"The job has reached its limit of {format_count(limit, 'restart')} without a newer checkpoint ({setting})."
     return fail_job(world, status, Reason.RESTART_LIMIT_EXCEEDED, fault.to_notice(note))
 
 

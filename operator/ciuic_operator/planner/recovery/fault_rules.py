@@ -278,7 +278,7 @@ def _suggest_remedy(launcher: str, mode: LaunchMode) -> str:
     if launcher in TOPOLOGY_OPTIONS:
         return (
             f"Remove {TOPOLOGY_OPTIONS[launcher]} from the options of {launcher} so that it uses the job's values,"
-            " or change nodes and ranksPerNode."
+            " or change nodes and ranksPerNode in a new job."
         )
     if mode is LaunchMode.PER_RANK:
         return "Initialize the process group with the RANK and WORLD_SIZE that the job sets."

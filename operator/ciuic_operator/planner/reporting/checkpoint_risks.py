@@ -90,7 +90,7 @@ def _describe_unprotected_save(world: World, path: str) -> Finding:
     cause = f"The script has saved {path}, which the job does not store. It is lost with the pod."
     if world.job.nodes > 1:
         cause += " The other pods do not get it, so the ranks may restart at different steps."
-    return Finding(cause, "Set checkpoint.path, or save on a volume that all pods mount.")
+    return Finding(cause, "Save on a volume that all pods mount, or set checkpoint.path in a new job.")
 
 
 def check_automatic_saves(world: World, status: JobStatus) -> Notice | None:
@@ -151,7 +151,7 @@ def _describe_remedy(world: World) -> str:
     if checkpoint is None or checkpoint.directory is None:
         if world.job.spec.code is not None:
             return f"Make the script save its state below the working directory, {WORKSPACE_PATH}, and load it again."
-        return "Unless the script saves with PyTorch, set checkpoint.directory to the directory in which it saves."
+        return "Unless the script saves with PyTorch, set checkpoint.directory to its output directory in a new job."
     remedy = f"Check that the script saves below {checkpoint.directory}"
     if checkpoint.pattern is not None:
         remedy += f", with names that match {checkpoint.pattern}"

@@ -21,7 +21,7 @@ from functools import partial
 
 from ciuic.protocol.records import AdapterState
 from ciuic_api.plurals import format_count
-from ciuic_api.reasons import WARNINGS, Reason
+from ciuic_api.reasons import WARNINGS, Reason, rank_warning
 from ciuic_api.spec.validation import describe_unknown_label
 from ciuic_api.status.job import TERMINAL, Failure, JobStatus, KnownScript, State
 from ciuic_api.status.problems import MAX_FINDINGS, SPEC_NOT_APPLIED
@@ -77,7 +77,8 @@ RECENT_STEPS = 128
 def update_warnings(world: World, plan: Plan) -> Plan:
     """Run every detector, and add an event for each warning that is new or has changed."""
     # A job that reaches this step is managed. Warnings of another version have no detector that could clear them.
-    current = tuple(w for w in plan.status.warnings if w.reason in WARNINGS and w.reason != Reason.UNMANAGED)
+    known = (w for w in plan.status.warnings if w.reason in WARNINGS and w.reason != Reason.UNMANAGED)
+    current = tuple(sorted(known, key=lambda warning: rank_warning(warning.reason)))  # Versions differ in their order.
     status = _remember_script(world, update_status(plan.status, warnings=current))
     is_reconnecting = world.reconnecting
     if not is_reconnecting:
@@ -461,7 +462,8 @@ DETECTORS: dict[Reason, Callable[[World, JobStatus], Detection]] = {
     Reason.TRANSPORT_DEGRADED: check_transport,
     Reason.GPU_FAULT: _check_gpus,
     Reason.NODE_FLAGGED: check_node_signals,
-    Reason.SPARE_NOT_READY: spares.check_spares,
+    Reason.SPARE_NOT_READY: partial(spares.check_spares, Reason.SPARE_NOT_READY),
+    Reason.REPLACEMENT_NOT_READY: partial(spares.check_spares, Reason.REPLACEMENT_NOT_READY),
     Reason.DIVERGED: _check_divergence,
     Reason.DATA_UNUSED: partial(_check_lasting_warnings, DATA_WARNINGS),
     Reason.TRAINER_LIMITED: partial(_check_lasting_warnings, LIMIT_WARNINGS),

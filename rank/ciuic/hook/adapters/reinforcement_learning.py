@@ -322,7 +322,7 @@ def _check_verl_settings(trainer: Any) -> None:
     if config.trainer.resume_mode == "disable":
         checkpoints.warn(
             "verl does not load its checkpoint after a restart, because trainer.resume_mode is disable.",
-            "Remove trainer.resume_mode. To start a new experiment, set another checkpoint.run.",
+            "Remove trainer.resume_mode. To start a new experiment, apply a new job with another checkpoint.run.",
             affects_resume=True,
         )
     for cause, remedy in _list_missing_contents(trainer):

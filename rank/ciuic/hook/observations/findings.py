@@ -49,7 +49,7 @@ class Findings:
         self.warn(
             f"This version of {framework} has no function {getattr(owner, '__name__', owner)}.{name}, so its saves or"
             " steps are not observed.",
-            "Set checkpoint.directory, and checkpoint.completionMarker to the file that is written last, or use another"
-            " version.",
+            "Use another version. Alternatively, set checkpoint.directory in a new job, and checkpoint.completionMarker"
+            " to the file that is written last.",
         )
         return False

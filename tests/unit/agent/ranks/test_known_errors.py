@@ -124,3 +124,9 @@ def test_only_a_current_line_of_the_rank_announces_its_abort() -> None:
     assert not announces_abort(ABORT, 0, printed_at + 600)
     assert not announces_abort(ABORT, 1, printed_at)
     assert not announces_abort(f"(Worker pid=7) {ABORT}", 0, printed_at)
+
+
+def test_gpus_without_peer_access_get_the_remedy_of_nvidia_first() -> None:
+    signature = match_signature("Cuda failure 217 'peer access is not supported between these two devices'")
+    for remedy in signature.remedy:
+        assert re.findall(r"NCCL_\w+=\d", remedy) == ["NCCL_CUMEM_HOST_ENABLE=0", "NCCL_P2P_DISABLE=1"]

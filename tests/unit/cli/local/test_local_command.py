@@ -103,6 +103,7 @@ ONLY_IN_CLUSTERS = [
     "NamespaceThrottled",
     "NodeFlagged",
     "SpareNotReady",
+    "ReplacementNotReady",
     "TransportDegraded",
     "PodStuck",
     "ResultsNotPublished",

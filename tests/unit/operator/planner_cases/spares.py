@@ -95,6 +95,15 @@ NEW_POD = all_of(promotes(), creates(5))
 
 CASES: tuple[Case, ...] = (
     Case(
+        "a job without spares does not call its replacement a spare",
+        with_spare_count(0, lost_slot_world(spare(3, name="tiny-extra-3"), n3=idle_report())),
+        Reason.CREATING_PODS,
+        all_of(
+            message_contains("The new pod tiny-extra-3 replaces pod 1."),
+            lambda p: any(isinstance(action, PromoteSpare) for action in p.actions),
+        ),
+    ),
+    Case(
         "a spare is promoted to the lost slot",
         lost_slot_world(spare(3), n3=idle_report()),
         Reason.SPARE_PROMOTED,

@@ -99,7 +99,8 @@ def test_manifest_matches_golden_file(case: str) -> None:
 def test_spare_differs_only_in_metadata_and_anti_affinity() -> None:
     spare = build_rank_pod(job(), SPARE, 7, PLATFORM)
     rank = build_rank_pod(job(), 1, 7, PLATFORM)
-    assert spare["metadata"]["name"] == "tiny-spare-7" and spare["metadata"]["labels"]["ciuic.io/slot"] == "spare"
+    assert spare["metadata"]["name"] == "tiny-extra-7" and spare["metadata"]["labels"]["ciuic.io/slot"] == "spare"
+    assert build_rank_pod(job(watchdog={"spares": 1}), SPARE, 7, PLATFORM)["metadata"]["name"] == "tiny-spare-7"
     (term,) = spare["spec"].pop("affinity")["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
     siblings = {"matchLabels": {"ciuic.io/job-uid": UID}}
     assert term["podAffinityTerm"] == {"labelSelector": siblings, "topologyKey": "kubernetes.io/hostname"}

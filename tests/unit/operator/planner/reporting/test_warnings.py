@@ -6,8 +6,9 @@ from datetime import timedelta
 import pytest
 
 from ciuic_api.names import SPARE
-from ciuic_api.reasons import Reason
+from ciuic_api.reasons import Reason, rank_warning
 from ciuic_api.status.job import Failure, Revision
+from ciuic_api.status.problems import JobWarning
 from ciuic_api.wire.messages import (
     Diagnostics,
     EntryScript,
@@ -393,3 +394,12 @@ def test_misspelled_label_is_reported_until_it_is_corrected(key: str) -> None:
     assert key in text and "ciuic.io/watchdog" in text
     labels = dict.fromkeys(("ciuic.io/watchdog", "acme.io/watchdog", "ciuic.com/team"), "true")
     assert not planner.plan(world(replace(job(plan.status), labels=labels), (), {})).status.warnings
+
+
+def test_stored_warnings_are_sorted_by_importance() -> None:
+    reasons = ("RunNotContinued", "SettingsChanged", "ExitedWithoutTraining")
+    warnings = tuple(JobWarning(reason=reason, cause="", since="2026-11-30T12:00:00Z") for reason in reasons)
+    plan = planner.plan(receiver_world(status(warnings=warnings)))
+    assert [warning.reason for warning in plan.status.warnings] == [reasons[2], reasons[0], reasons[1]]
+    assert min((*reasons, "ResumeFailed"), key=rank_warning) == "ResumeFailed"
+    assert max((*reasons, "ResumeInexact"), key=rank_warning) == "ResumeInexact"
