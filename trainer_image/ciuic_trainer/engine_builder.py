@@ -34,6 +34,7 @@ from ciuic_trainer.engine.adapter import (
     skip_matrix_initialization,
 )
 from ciuic_trainer.engine.device import Device
+from ciuic_trainer.engine.repeated_layers import RepeatedLayers
 from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.kernels.selection import find_optimizer_problem
 from ciuic_trainer.model.build import (
@@ -216,6 +217,7 @@ def _initialize_engine(model: torch.nn.Module, training: Training, device: Devic
         wrapped, *_ = deepspeed.initialize(
             model=model, optimizer=_build_optimizer(model, training, device), config=config
         )
+    RepeatedLayers(model)
     engine = Engine(wrapped)
     if zero.offload_param.nvme_path:
         engine.relocate_weights(partial(copy_to_disk, directory=zero.offload_param.nvme_path))

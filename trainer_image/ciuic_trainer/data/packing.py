@@ -137,6 +137,6 @@ def _fill_evenly(lengths: Mapping[int, int], count: int) -> list[_Row]:
 
 
 def _round_width(tokens: int) -> int:
-    """Round up to one of eight widths between two powers of two, because kernels keep a plan for each shape."""
-    multiple = max(MIN_WIDTH_MULTIPLE, (1 << tokens.bit_length()) // 16)
+    """Round up to one of 32 widths between two powers of two, because kernels keep a plan for each shape."""
+    multiple = max(MIN_WIDTH_MULTIPLE, (1 << tokens.bit_length()) // 64)
     return math.ceil(tokens / multiple) * multiple
