@@ -1,6 +1,7 @@
 """Tracks a job's goodput, its lost steps and the duration of each recovery stage."""
 
 from dataclasses import replace
+from datetime import datetime
 
 from ciuic.protocol.phases import Phase
 from ciuic_api.reasons import Reason
@@ -26,7 +27,8 @@ from ciuic_operator.watchdog.hang_detection import LAUNCHED_STATES
 def update_accounting(world: World, plan: Plan) -> Plan:
     """Add goodput and recovery times to a plan.
 
-    A finished stage is persisted immediately to keep its duration accurate.
+    A finished stage is persisted immediately to keep its duration accurate. So are the last steps of a terminating pod,
+    because its report disappears with it.
     """
     before = world.job.status
     after = plan.status
@@ -39,7 +41,8 @@ def update_accounting(world: World, plan: Plan) -> Plan:
     after = _update_goodput(world, before, after)
     after = _count_approximate_loss(world, after)
     stage_finished = _get_newest_stages(after) != _get_newest_stages(plan.status) or _is_first_step(before, after)
-    return replace(plan, status=after, urgent=plan.urgent or stage_finished)
+    has_last_steps = after.highest_step > plan.status.highest_step
+    return replace(plan, status=after, urgent=plan.urgent or stage_finished or has_last_steps)
 
 
 # Recovery stages
@@ -183,6 +186,7 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         if _has_stall_ended(before, after) and record.attempt == before.attempt:
             record = goodput.record_stall(record, until, save_milliseconds)
         record = goodput.record_step(record, before.attempt, completed + record.step_offset, until, save_milliseconds)
+    record, after = _record_last_steps(world, record, after, until)
     if after.ranks_started and not before.ranks_started:
         record = goodput.record_resumption(record, world.now)
         if capabilities.has_managed_loop:
@@ -202,6 +206,29 @@ def _update_goodput(world: World, before: JobStatus, after: JobStatus) -> JobSta
         ettr=goodput.compute_ettr(record, at),
         ettr_last_hour=goodput.compute_ettr_last_hour(record, at),
     )
+
+
+def _record_last_steps(world: World, record: Goodput, after: JobStatus, until: datetime) -> tuple[Goodput, JobStatus]:
+    """Record the steps that only a terminating pod has reported, which `World.completed_step` leaves out.
+
+    A healthy agent reports only every few seconds, and its last report may arrive after the attempt has ended.
+    """
+    is_next_started = after.ranks_started and after.attempt != record.attempt
+    if len(world.active_pods) == len(world.pods) or is_next_started:
+        return record, after
+    reports = [agent.report for agent in world.agents.values() if agent.report.attempt == record.attempt]
+    reported_step = find_completed_step(reports)
+    if not reported_step:
+        return record, after
+    step = reported_step + _find_origin(after, reports)
+    entry = after.last_failure
+    if entry is not None and entry.attempt == record.attempt:
+        if entry.reason in INFERRED_REASONS:
+            return record, after  # A later step shows that the restart was a false positive.
+        until = parse_time(entry.failed_at or entry.at)
+        after = update_last_failure(after, step=max(entry.step, step))
+    record = goodput.record_step(record, record.attempt, step + record.step_offset, until)
+    return record, update_status(after, highest_step=max(after.highest_step, step))
 
 
 def _has_stall_ended(before: JobStatus, after: JobStatus) -> bool:

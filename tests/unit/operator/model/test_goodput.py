@@ -203,6 +203,32 @@ def test_stale_reports_do_not_reduce_lost_steps() -> None:
     assert (scenario.entry().lost_steps, scenario.status.lost_steps) == (6, 6)
 
 
+@pytest.mark.parametrize("has_store", [True, False])
+@pytest.mark.parametrize("is_report_late", [True, False])
+def test_last_steps_of_a_deleted_pod_count_as_lost(has_store: bool, is_report_late: bool) -> None:
+    """The script takes 4 steps per second. Its agent was quiet for the last 3 seconds before SIGTERM."""
+    store = {"checkpoint": {"path": "s3://bucket/runs"}} if has_store else {}
+    scenario = Job(spec={"nodes": 1, "command": ("python", "train.py"), **store})
+    scenario.at(0, quiesced_report(0, 1), pods=(pod(0),))
+    for seconds, step in ((1, 4), (91, 364)):
+        scenario.at(seconds, training_report(0, 1, step), pods=(pod(0),))
+
+    def terminate(seconds: float, last: Report) -> Plan:
+        observed = world(job(scenario.status, **scenario.spec), (pod(0),), {0: last})
+        plan = planner.plan(replace(observed, now=NOW + timedelta(seconds=seconds), pods=(pod(0, deleting=True),)))
+        scenario.status = plan.status
+        return plan
+
+    if is_report_late:
+        terminate(94, training_report(0, 1, 364))
+    assert terminate(94, exited_report(0, -15, 1, 376, terminating=True)).urgent
+    scenario.at(95, pods=())
+    scenario.at(96, quiesced_report(0, 2, incarnation=1), pods=(pod(0, 1),))
+    scenario.at(97, training_report(0, 2, 361, incarnation=1), pods=(pod(0, 1),))
+    assert (scenario.entry().step, scenario.entry().lost_steps, scenario.status.lost_steps) == (376, 16, 16)
+    assert scenario.status.goodput.marks[-1].productive_milliseconds == 89 * SECOND
+
+
 def test_first_completed_step_is_written_immediately() -> None:
     """Productive time starts at this step, so a delayed write would undercount it."""
     scenario = make_trained_job()
