@@ -41,8 +41,8 @@ def compare_training(context: ForkServerContext, model: Path, data: Path) -> dic
     """Return the result of each trainer by its name in the table."""
     ours = run_built_in(context, model, data)
     results = {BUILT_IN: ours}
-    for name, tuning in ({DEFAULT_PEER: {}} | TUNED_PEERS).items():
-        peer = results[name] = run_trl(context, model, data, tuning)
+    for name in (DEFAULT_PEER, *TUNED_PEERS):
+        peer = results[name] = run_trl(context, model, data, TUNED_PEERS.get(name, {}))
         if not math.isclose(peer.first_loss, ours.first_loss, rel_tol=1e-5):
             raise SystemExit(f"{name}: the first losses differ, so the work is not the same: {ours} and {peer}")
     return results

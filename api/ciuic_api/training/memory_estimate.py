@@ -38,7 +38,7 @@ ADAPTERS_PER_LAYER = 8
 QUANTIZED_BYTES = 0.516
 """A weight in NF4 has 4 bits, and shares a quantized scale with 63 others."""
 MAX_LOGITS_PER_CHUNK = 2**26
-"""A micro-batch with more logits than this computes its loss in chunks. A chunk takes 0.9 GiB at its peak in bf16."""
+"""A micro-batch with more logits than this computes its loss in chunks. A chunk takes at most 0.9 GiB in bf16."""
 OWN_DEVICE_BYTES = 2**30
 """The driver and the libraries of one rank take less device memory than this before the model is built."""
 USABLE_DEVICE_FRACTION = 0.9

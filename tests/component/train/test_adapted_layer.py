@@ -2,6 +2,7 @@
 
 from functools import partial
 from multiprocessing.context import ForkServerContext
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -53,6 +54,24 @@ def test_outputs_and_gradients_equal_those_of_peft(
     context: ForkServerContext, settings: dict[str, Any], needs_input_gradient: bool
 ) -> None:
     assert call(context, compare_with_peft, settings, needs_input_gradient) < 1e-6
+
+
+def time_layer() -> float:
+    import torch
+
+    from ciuic_trainer.kernels.adapted_layer import run_adapted_layer
+    from ciuic_trainer.metrics.compute_timer import ComputeTimer
+
+    layer = build_layer()
+    layer.forward = partial(run_adapted_layer, layer)
+    timer = ComputeTimer(SimpleNamespace(module=layer), SimpleNamespace(is_cpu=True))
+    with timer.measure():
+        layer(torch.randn(TOKENS, INPUTS))
+    return timer.seconds()
+
+
+def test_layer_counts_toward_the_compute_time_that_shows_a_straggler(context: ForkServerContext) -> None:
+    assert call(context, time_layer) > 0
 
 
 def count_frozen_products(is_plain: bool) -> int:

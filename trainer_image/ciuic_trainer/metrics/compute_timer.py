@@ -33,7 +33,8 @@ class ComputeTimer:
         self._spans: list[tuple[Any, Any]] = []
         self._steps: deque[float] = deque(maxlen=WINDOW_STEPS)
         for module in engine.module.modules():
-            if any(not hasattr(parameter, EXPERT_SLICES_ATTRIBUTE) for parameter in module.parameters(recurse=False)):
+            owner = getattr(module, "base_layer", module)  # An adapted layer does not call its parts.
+            if any(not hasattr(parameter, EXPERT_SLICES_ATTRIBUTE) for parameter in owner.parameters(recurse=False)):
                 module.register_forward_pre_hook(self._begin)
                 module.register_forward_hook(self._end, prepend=True)
 
