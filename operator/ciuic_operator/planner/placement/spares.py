@@ -72,10 +72,10 @@ def promote_spares(world: World) -> Plan | None:
         for index, (slot, pod) in enumerate(promotions)
     )
     status = update_status(status, next_incarnation=first + len(promotions))
-    reason, template = Reason.CREATING_PODS, "The new pod {name} replaces pod {slot}."
+    reason, template = Reason.CREATING_PODS, "The new pod {name} replaces pod {index}."
     if world.job.has_spares:
-        reason, template = Reason.SPARE_PROMOTED, "Promoted spare pod {name} to replace pod {slot}."
-    message = " ".join(template.format(name=pod.name, slot=slot) for slot, pod in promotions[:4])
+        reason, template = Reason.SPARE_PROMOTED, "Promoted spare pod {name} to replace pod {index}."
+    message = " ".join(template.format(name=pod.name, index=slot) for slot, pod in promotions[:4])
     return make_plan(world, status, starting_state(status), reason, message, actions=actions, urgent=True)
 
 
