@@ -109,7 +109,7 @@ def test_job_that_is_deleted_while_open_leads_to_its_run(page: Page, root: str, 
     del cluster.objects[f"{JOBS}/namespaces/research/deepseekjobs/sweep-1e-4"]
     page.get_by_role("link", name="among the deleted jobs").click()
     page.locator(".name[href^='#/runs/']").click()
-    expect(page.locator(".banner")).to_contain_text("pvc://shared/runs/research/sweep-1e-4")
+    expect(page.locator(".banner").first).to_contain_text("pvc://shared/runs/research/sweep-1e-4")
 
 
 def test_polling_does_not_retry_a_store(page: Page, root: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -79,6 +79,19 @@ def test_search_result_shows_its_match_and_leads_to_the_lines_around_it(
     page.screenshot(path=screenshots / f"long-context-{width}.png")
 
 
+def test_open_log_does_not_join_two_jobs_with_one_name(page, url, cluster, monkeypatch, screenshots):
+    crowded_cluster.add_job(cluster, LONG_NAME, RUNNING)
+    pod = SamplePod(cluster, monkeypatch)
+    pod.print("[rank 0] first job")
+    page.goto(f"{url}research/{LONG_NAME}/logs")
+    expect(page.locator("#log")).to_contain_text("first job")
+    pod.output.clear()
+    cluster.objects[f"{JOBS}/namespaces/research/deepseekjobs/{LONG_NAME}"]["metadata"]["uid"] = "another"
+    pod.print("[rank 0] second job")
+    expect(page.locator(ROWS)).to_have_text(["second job"])
+    check_widths(page, screenshots, "reused-log")
+
+
 def test_comparison_outlives_a_job(page, url, cluster, tmp_path, screenshots):
     commands = [("bash", "-c", f"# Don't resume.\npython train.py --lr {rate}\n") for rate in (1, 2)]
     for name, command in zip((LONG_NAME, "short"), commands, strict=True):
