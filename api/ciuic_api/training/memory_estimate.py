@@ -490,7 +490,7 @@ def _suggest_adapters(training: Training, world_size: int, budget: MemoryBudget)
     if training.expert_parallel > 1 or training.precision is Precision.FP8:
         return None
     quantized = _with_stage_3(training.with_lora(quantize=True), {})
-    option = "QLoRA (--qlora, or training.lora.quantize: true)"
+    option = "QLoRA (--qlora of `finetune`, or training.lora.quantize: true)"
     if _fits(quantized, world_size, budget):
         return option
     sizes = _suggest_sizes(quantized, world_size, budget)
