@@ -26,10 +26,10 @@ print("evaluated", json.load(open("/data/model/ciuic_export.json"))["step"], flo
 """
 
 
-def read_stages(run_name: str, steps: int) -> list[dict]:
+def read_stages(namespace: str, run_name: str, steps: int) -> list[dict]:
     """Return the guide's two jobs with the test's store, a short training and a script."""
     (text,) = re.findall(r"```yaml\n(apiVersion.*?)```", (ROOT / "docs/guides/pipelines.md").read_text(), re.DOTALL)
-    text = text.replace("s3://my-bucket/runs", jobs.STORE["path"]).replace("team-a/", f"{run_name}/")
+    text = text.replace("s3://my-bucket/runs", jobs.STORE["path"]).replace("team-a/", f"{namespace}/")
     first, second = yaml.safe_load_all(text)
     training = {"steps": steps, "data": {"path": f"{jobs.STORE['path']}/{run_name}/chat.jsonl"}}
     first = jobs.merge(first, {"spec": {"accelerator": "cpu", "training": training}})
@@ -49,7 +49,7 @@ def test_second_stage_reads_the_new_model_in_either_order(
         for resource in (jobs.SECRET, defaults):
             kubectl("apply", "-n", namespace, "-f", "-", stdin=resource)
         for steps, order in ((3, 1), (6, -1)):
-            stages = read_stages(run_name, steps)
+            stages = read_stages(namespace, run_name, steps)
             first, second = (TrainingJob(kubectl, namespace, stage["metadata"]["name"], {}) for stage in stages)
             kubectl("apply", "-n", namespace, "-f", "-", stdin=yaml.safe_dump_all(stages[::order]))
             first.wait_state("Running")
