@@ -220,7 +220,7 @@ def is_local_data(value: str, base: Path) -> bool:
     """Return whether a path of data names files on this machine, instead of a dataset on a hub, in S3 or in a pod."""
     if "://" in value:
         return False
-    may_be_hub_id = re.fullmatch(r"\w[^/]*/[^/]+", value) and not _DATA_FILE.fullmatch(value)
+    may_be_hub_id = re.fullmatch(r"\w[^/*?[]*/[^/*?[]+", value) and not _DATA_FILE.fullmatch(value)
     return _resolve_local_path(base, value).exists() or not (may_be_hub_id or value.startswith("/"))
 
 

@@ -114,7 +114,7 @@ def read_rows(rows: Iterator[Row], known: KnownColumns, on_note: OnNote) -> Iter
         on_note(f"{header.location} is the header, and the text above it is left out")
     names = _name_columns(header, known)
     used = [column for column, name in names.items() if name in known.names]
-    first_hidden = None
+    first_hidden = first_stray = None
     hidden_rows = 0
     for row in itertools.chain(head[index + 1 :], rows):
         if row.continued and _is_continuation(row, used):
@@ -124,8 +124,12 @@ def read_rows(rows: Iterator[Row], known: KnownColumns, on_note: OnNote) -> Iter
             hidden_rows += 1
         elif row.cells == header.cells and len(header.cells) > 1:
             on_note(f"{header.location} is repeated below, and the copies are left out")
+        elif not row.is_delimited and names.keys().isdisjoint(row.cells):
+            first_stray = first_stray or row.location
         else:
             yield Record(row.location, _build_record(header, names, row, known))
+    if first_stray:
+        on_note(f"{first_stray} has cells only in columns without a header, so such rows are left out")
     if first_hidden:
         on_note(f"{first_hidden} is hidden, so it is left out ({format_count(hidden_rows, 'hidden row')} in all)")
 

@@ -19,6 +19,7 @@ from ciuic_cli.local.run import open_run, predict_start
 from deepseekjob import Task
 from deepseekjob.cluster.machine import Machine, find_root
 from deepseekjob.errors import ClientError
+from deepseekjob.project.datasets import is_local_data
 from tests.support.cli_apps import KUBERNETES_WORDS, machine_app
 
 RECORD = json.dumps({"prompt": "Shelf 1?", "completion": "Rye."}) + "\n"
@@ -121,6 +122,10 @@ def test_runs_and_models_are_not_data(path: str) -> None:
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text("{}")
     assert list_data_files(path) == before == ["data/a.jsonl"]
+
+
+def test_pattern_is_not_taken_for_the_id_of_a_dataset() -> None:
+    assert is_local_data("data/*", Path.cwd()) and not is_local_data("owner/name", Path.cwd())
 
 
 def test_file_for_evaluation_may_be_among_the_data_files() -> None:

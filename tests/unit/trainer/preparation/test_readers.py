@@ -180,6 +180,13 @@ def test_hidden_rows_are_left_out_with_a_note(tmp_path: Path) -> None:
     assert notes == [f"{file} sheet 'data' row 3 is hidden, so it is left out (2 hidden rows in all)"]
 
 
+def test_cell_beside_the_table_makes_no_record(tmp_path: Path) -> None:
+    notes: list[str] = []
+    file = save_workbook(tmp_path / "a.xlsx", data=[["text"], ["a"], [None, None, "x"], ["b"]])
+    assert read(file, notes=notes) == [{"text": "a"}, {"text": "b"}]
+    assert len(notes) == 1 and "row 3 has cells only in columns without a header" in notes[0]
+
+
 def test_the_gaps_before_distant_cells_are_not_filled(tmp_path: Path) -> None:
     far = '<row r="2000000000"><c r="A2000000000"><v>1</v></c><c r="XFD2000000000"><v>2</v></c></row></sheetData>'
     file = edit_workbook(
