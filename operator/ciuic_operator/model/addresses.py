@@ -22,7 +22,7 @@ RESULTS_DIRECTORY = "results"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Producer:
-    """What the other jobs of its namespace need to know about a job that leaves results."""
+    """Describes a job that leaves results, for the jobs of its namespace that read them."""
 
     name: str
     uid: str
