@@ -193,7 +193,7 @@ class Observer:
             owner_alive=await self._check_run_owner(world),
             foreign_pods=await self._find_foreign_pods(job, world.now),
         )
-        if job.status.attempt == 0 and job.input_addresses:
+        if job.awaited_addresses:
             world = replace(world, producers=self.jobs.list_producers(job.namespace))
         world = await self._add_startup_event(world)
         if holder := self._run_grants.request(world):

@@ -29,7 +29,7 @@ class Producer:
     created_at: datetime
     address: str
     awaited: tuple[str, ...]
-    """The addresses that the job reads, or nothing once its first attempt has begun."""
+    """The addresses that the job reads, or nothing once it has started."""
     state: State | None
     deleting: bool
     has_published: bool

@@ -16,7 +16,7 @@ from ciuic_api.schedulers import select_schedulers
 from ciuic_api.schedulers.adapter import AnyScheduler, Group, Request
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.watchdog import Detector, Watchdog
-from ciuic_api.status.job import JobStatus, ObservedCheckpoint, Revision
+from ciuic_api.status.job import JobStatus, ObservedCheckpoint, Revision, State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import (
     TERMINATED_EXIT_CODE,
@@ -213,11 +213,18 @@ class Job:
             uid=self.uid,
             created_at=self.created_at,
             address=address,
-            awaited=() if self.status.attempt else self.input_addresses,
+            awaited=self.awaited_addresses,
             state=self.status.state,
             deleting=self.deleting,
             has_published=self.status.results_uri is not None,
         )
+
+    @property
+    def awaited_addresses(self) -> tuple[str, ...]:
+        """Return the inputs of a job that has never started its ranks, also if it is retried with a corrected one."""
+        status = self.status
+        is_new = status.attempt == 0 or (status.state is State.PENDING and status.last_start_time is None)
+        return self.input_addresses if is_new else ()
 
     def _normalize(self, location: str) -> str | None:
         return addresses.normalize(location, {} if self.pod_error else self.spec.pod_template or {})

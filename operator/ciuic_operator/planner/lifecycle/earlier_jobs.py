@@ -5,7 +5,8 @@ jobs of one file appear in any order, so an input that no job has yet is given `
 results or its job has just disappeared. Other data costs no wait.
 
 The rule applies in every pass until the first attempt has its number, and no pod reads an input before that. So a job
-that appears a moment later still counts, and the pods that exist by then are deleted.
+that appears a moment later still counts, and the pods that exist by then are deleted. If a job is retried or edited
+before its ranks have ever started, the rule applies again until the job has new pods.
 """
 
 from collections.abc import Iterable, Mapping
@@ -50,7 +51,12 @@ def wait_for_earlier_jobs(world: World) -> Plan:
 def find_input_wait(world: World) -> InputWait | None:
     """Return why a job may not start yet. An error in its own spec is reported first."""
     job = world.job
-    if world.producers is None or job.status.attempt > 0 or find_spec_error(world):
+    if (
+        world.producers is None
+        or not job.awaited_addresses
+        or (job.status.attempt and world.pods)
+        or find_spec_error(world)
+    ):
         return None
     # Times have a resolution of a second. Of two equally new jobs, the unfinished one counts.
     others = [producer for producer in world.producers if producer.uid != job.uid]
@@ -80,7 +86,10 @@ def _describe_wait(unfinished: list[Producer]) -> InputWait:
     for producer in unfinished:
         subject = f"This job reads the results of job {producer.name}"
         if producer.state is State.FAILED and not producer.deleting:
-            remedy = f"Correct job {producer.name}, and restart it or apply it again. This job starts after it."
+            remedy = (
+                f"Correct job {producer.name} and restart it. This job starts after it. To delete job {producer.name},"
+                " delete this job first, or it reads the results of an earlier run."
+            )
             return _block(f"{subject}, which has failed.", remedy)
         if producer.state is State.COMPLETE and not producer.deleting:
             remedy = f"Run job {producer.name} again, or delete it to read what is in {producer.address}."

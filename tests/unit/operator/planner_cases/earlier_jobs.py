@@ -9,6 +9,7 @@ from ciuic_api.schedulers.kueue import KUEUE
 from ciuic_api.status.job import JobStatus
 from ciuic_operator import planner
 from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
+from ciuic_operator.model.status import timestamp
 from ciuic_operator.model.world import Job, SchedulerState, World
 from tests.support.builders import NOW, PATH, PODS, State, job, replace, restarting, world
 from tests.unit.operator.planner_cases.admission import changes, queued, with_group
@@ -66,6 +67,7 @@ def holds_nothing(plan: Plan) -> bool:
 FIRST = script("first", TRAINING)
 WAITING = reading(RESULTS, FIRST)
 ALONE = reading(RESULTS)
+RETRIED = among(script("tiny", JobStatus(state=State.PENDING, attempt=2), RESULTS), FIRST)
 ON_VOLUME = exporting(export={"path": "/out/model"}, pod_template=mounting("/out", subPath="team"))
 WAITS, BLOCKED, STARTS = Reason.WAITING_FOR_JOB, Reason.EARLIER_JOB_BLOCKED, Reason.CREATING_PODS
 
@@ -75,6 +77,15 @@ CASES: tuple[Case, ...] = (
     Case("a longer name is another address", reading(f"{RESULTS}-old", FIRST), STARTS),
     Case("a job starts after the other one", later(WAITING, 1, script("first", COMPLETE)), STARTS),
     Case("a job that has started waits no more", among(script("tiny", restarting(), RESULTS), FIRST), STARTS),
+    Case("a job whose address was corrected before its start waits", RETRIED, WAITS, holds_nothing),
+    Case("a retried job starts after the other one", later(RETRIED, 1, script("first", COMPLETE)), STARTS),
+    Case(
+        "a retried job that has started before waits no more",
+        among(
+            script("tiny", JobStatus(state=State.PENDING, attempt=2, last_start_time=timestamp(NOW)), RESULTS), FIRST
+        ),
+        STARTS,
+    ),
     Case(
         "a waiting job asks for no quota",
         replace(queued(WAITING), schedulers={KUEUE: SchedulerState()}),
