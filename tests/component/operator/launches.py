@@ -21,7 +21,7 @@ import torch.distributed as dist
 
 def work():
     position = [os.environ[name] for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE")]
-    print("worker", *position)
+    sys.stdout.write(f"worker {' '.join(position)}\\n")  # One write, because workers may share a pipe.
     dist.barrier()
     if "abort" in sys.argv:
         os.abort()

@@ -29,6 +29,7 @@ MAY_DIFFER = {
     r"checkpoints\._writer\._(commit_task|mapped)": "progress and buffer of the latest snapshot",
     r"checkpoints\._schedule\._(saves|upload_due_at)": "the times and costs that decide when to save",
     r"data\._training": "the settings before the data decides the defaults; only its data and model are read",
+    r"budget\.host_in_use": "the free memory decides only which layers are recomputed, which changes no result",
     r"data\._saved_locations": "read only while the data is opened",
     r"defaults\.lora\.quantize": "each checkpoint records the resolved value instead",
     r"stepper\.step_hook\._classify": "guard state from before the previous step",
