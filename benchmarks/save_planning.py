@@ -155,8 +155,9 @@ It includes no network and no work of the other ranks.
 | plan | CPU seconds | MB of metadata that each rank loads |
 | --- | --- | --- |
 {rows}
-The reused plan is the common one, from PyTorch's cache. A rank-local save is faster than one with a new common plan
-by {ratio:.1f}x (target: {TARGET_FACTOR}x, {"met" if ratio >= TARGET_FACTOR else "missed"}).
+The reused plan is the common one, from PyTorch's cache. A rank-local save is {ratio:.1f} times as fast as one \
+with a new common plan.
 """
     print(markdown)
+    print(f"The target of {TARGET_FACTOR} times is {'met' if ratio >= TARGET_FACTOR else 'missed'}.")
     benchmark_report.write(markdown)

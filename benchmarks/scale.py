@@ -376,7 +376,8 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
 
 
-async def measure(agents: int) -> str:
+async def measure(agents: int) -> tuple[str, str]:
+    """Return the section of the page, and a sentence that compares the result with the targets."""
     operator = Operator(agents)
     tune_garbage_collector()
     empty = resident_bytes()
@@ -425,7 +426,8 @@ async def measure(agents: int) -> str:
     print(
         "jobs:", dict(Counter(f"{status.state} in attempt {status.attempt}" for status in operator.statuses.values()))
     )
-    return section(agents, startup, [share, failing_share], memory, sizes, passes, recoveries, operator.limits_reached)
+    text = section(agents, startup, [share, failing_share], memory, sizes, passes, recoveries, operator.limits_reached)
+    return text, describe_targets(share, recoveries)
 
 
 def describe_limits(limits: Counter[str]) -> str:
@@ -474,8 +476,6 @@ writing statuses and of recording curves for the dashboard is not included.
 | measurement | result |
 | --- | --- |
 {table}
-
-{describe_targets(shares[0], recoveries)}
 """
 
 
@@ -500,6 +500,6 @@ def run(task: Coroutine[Any, Any, T]) -> T:
 
 
 def main() -> None:
-    markdown = run(measure(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000))
+    markdown, targets = run(measure(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000))
     benchmark_report.write(markdown)
-    print(markdown)
+    print(markdown, targets, sep="\n")

@@ -281,7 +281,12 @@ def measure() -> str:
         *render_results(status, observations),
         training.describe_weights(weights, expected_weights),
         "",
+        "After two hangs in a row on one node, the operator"
+        " [replaces the pod](../jobs/recovery.md#responses-to-failures), although it is healthy.",
+        "That recovery takes longer.",
+        "",
         "A recovery lasts from the start of the fault's injection until the status shows the next step.",
+        "For a hang, it includes the [wait for progress](../scripts/heartbeats.md#hang-limits).",
         "",
         *render_recoveries(observations),
         "",
@@ -289,5 +294,8 @@ def measure() -> str:
         " Faults replace the processes, so none of them ran for the whole time.",
         "",
         *render_sizes(observations),
+        "",
+        "The stored bytes include the automatic saves and the restored checkpoints that"
+        " [retention](../jobs/managing-checkpoints.md#retention) keeps.",
     ]
     return "\n".join(lines)

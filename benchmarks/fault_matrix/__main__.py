@@ -36,7 +36,7 @@ from benchmarks.fault_matrix.environments import (
     two_ranks_in_new_pods,
 )
 from benchmarks.fault_matrix.outages import Outage
-from benchmarks.fault_matrix.report import ALL, Injection, Record, report
+from benchmarks.fault_matrix.report import ALL, Injection, Record, render_targets, report
 from ciuic.protocol.chaos import Chaos
 from ciuic_api.reasons import WARNINGS, Reason
 from ciuic_api.status.goodput import STAGES
@@ -242,7 +242,7 @@ def main() -> None:
                     threads.submit(run_cases, changes, cases[first::job_count]) for first in range(job_count)
                 ]:
                     future.result()
-    print(PAGE.read_text())
+    print(PAGE.read_text(), render_targets(record), sep="\n")
 
 
 @contextmanager

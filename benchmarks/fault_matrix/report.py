@@ -56,15 +56,27 @@ def list_results(record: Record) -> Iterator[tuple[Case | Outage, list[Injection
             yield case, [Injection(**injection) for injection in results["injections"]]
 
 
-def render_times(record: Record) -> str:
-    rows = []
+def list_timed_results(record: Record) -> Iterator[tuple[Case, list[Injection]]]:
+    """Yield each fault that causes a restart and has enough injections for its times."""
     for case, samples in list_results(record):
         if isinstance(case, Case) and is_restarted(case) and len(samples) >= MIN_TIMED_INJECTIONS:
-            detection = format_times([injection.detected for injection in samples])
-            restart = format_times([injection.running for injection in samples])
-            next_step = format_times([injection.next_step for injection in samples])
-            rows.append((f"`{case.name}`", len(samples), detection, restart, next_step, judge_times(case, samples)))
-    return render_table(("fault", "n", "detection", "restart", "next step", "target"), rows)
+            yield case, samples
+
+
+def render_times(record: Record) -> str:
+    rows = []
+    for case, samples in list_timed_results(record):
+        detection = format_times([injection.detected for injection in samples])
+        restart = format_times([injection.running for injection in samples])
+        next_step = format_times([injection.next_step for injection in samples])
+        rows.append((f"`{case.name}`", len(samples), detection, restart, next_step))
+    return render_table(("fault", "n", "detection", "restart", "next step"), rows)
+
+
+def render_targets(record: Record) -> str:
+    """Return a table of the faults that meet or miss their targets, for the benchmark's output."""
+    rows = [(f"`{case.name}`", judge_times(case, samples)) for case, samples in list_timed_results(record)]
+    return render_table(("fault", "targets"), rows)
 
 
 def render_outcomes(record: Record) -> str:
@@ -154,12 +166,9 @@ With fewer than 20 injections, the p95 is the slowest one.
 
 {render_times(record)}
 
-The targets for the p95 are a detection within 3 s for a crash and 35 s for a hang with a suspect rank, and a restart
-within 10 s. After a killed rank, the target for the p50 of the next step is 3 s from memory and 5 s from S3.
-
-A single-pod job has no peer to detect a lost node, so it waits about 6 minutes for Kubernetes. The target for hangs
-does not apply to custom scripts, or to data loading unless `watchdog.timeouts.dataSeconds` is set. Those have
-[other limits](../scripts/heartbeats.md#hang-limits).
+A hang takes longer to detect in a script, or during data loading unless `watchdog.timeouts.dataSeconds` is set. See the
+[hang limits](../scripts/heartbeats.md#hang-limits).
+A single-pod job has no peer to detect a lost node, so it waits about 6 minutes for Kubernetes.
 
 ## Outcomes
 
@@ -173,7 +182,7 @@ The tiny model trains on two pods with ZeRO-3 over Gloo, with a snapshot every 2
 Its namespace has restricted Pod Security, a quota that the job fills, and a sidecar that ignores SIGTERM.
 Phase timeouts are learned, with a minimum of 30 s. Hangs are injected into three-pod jobs, two jobs at a time.
 
-- Faults target rank {RANK}, its pod, or the node of one pod. Rank faults are injected at the start of a step's \
+- Faults hit rank {RANK}, its pod, or the node of one pod. Rank faults are injected at the start of a step's \
 computation.
 - Outages last 30 s, and stalled watches 90 s. An outage with an expected warning lasts until it is reported, which
   takes about a minute.

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from benchmarks.fault_matrix.__main__ import install
-from benchmarks.response_times import starts
+from benchmarks.response_times import starts, targets
 from benchmarks.response_times.clients import Clients
 from benchmarks.response_times.inputs import create_inputs
 from benchmarks.response_times.timing import BUDGET_SECONDS, ROUNDS, Checkout, Row
@@ -18,7 +18,7 @@ from tests.support import ROOT, benchmark_report
 from tests.support.cluster import jobs
 
 
-def measure(checkout: Checkout) -> Iterator[Row]:
+def time_interfaces(checkout: Checkout) -> Iterator[Row]:
     yield from starts.time_python_start(checkout)
     for pods in (1, 2):
         yield starts.time_job_start(pods)
@@ -31,6 +31,14 @@ def measure(checkout: Checkout) -> Iterator[Row]:
             if scale == 1:
                 yield from clients.time_other_commands()
             yield clients.time_submission()
+
+
+def measure(root: Path) -> list[Row]:
+    rows = []
+    for row in time_interfaces(Checkout(root)):
+        print(row.name, row.input, row.ours, file=sys.stderr)
+        rows.append(row)
+    return rows
 
 
 def render_table(rows: Sequence[Row]) -> str:
@@ -57,6 +65,7 @@ They are started directly, and
 `kubectl deepseek` adds the start of kubectl. The dashboard is already running. A job's start ends when each pod has \
 printed a line
 from a script that imports no framework. Its image is on the node.
+On a virtual machine, the same command can vary by a third between runs.
 
 {table}
 
@@ -75,17 +84,15 @@ The [fault matrix](failures.md) times recoveries. |
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="make bench NAME=response-times ARGS=", description=__doc__)
-    parser.add_argument("--checkout", type=Path, help="time the code in this directory, and only print the table")
+    parser.add_argument("--checkout", type=Path, help="compare with the code in this directory, and update no page")
     other = parser.parse_args().checkout
     if not jobs.kubeconfig().exists():
         sys.exit(f"{jobs.kubeconfig()} does not exist. Run `make images` to start the local cluster.")
-    checkout = Checkout(other.resolve() if other else ROOT)
     install()
-    rows = []
-    for row in measure(checkout):
-        print(row.name, row.input, row.ours, file=sys.stderr)
-        rows.append(row)
+    rows = measure(ROOT)
     table = render_table(rows)
-    print(table)
+    print(table, targets.judge_starts(rows), sep="\n\n")
     if other is None:
         benchmark_report.write(render_section(table))
+    else:
+        print(targets.compare_checkouts(rows, measure(other.resolve())))

@@ -19,6 +19,9 @@ from tests.support.cluster import jobs
 from tools.localcluster.builds import IMAGES
 from tools.processes.api_client import reader
 
+JOB_START = "`kubectl apply` to the first output"
+HOOKED_START = "Python's start with the hook"
+RANK_START = f"{HOOKED_START}, as a rank"
 HOOKED_STARTS = """
 import json, resource, statistics, time
 from pathlib import Path
@@ -51,8 +54,8 @@ def time_python_start(checkout: Checkout) -> Iterator[Row]:
         client = repeat(partial(checkout.time, [*PYTHON, "from deepseekjob import Client; Client()"], Path(directory)))
     helper, rank, bare = (Timing(*json.loads(line)) for line in output.splitlines())
     yield Row("Python: the import and `Client()`", "", client, "Python alone", bare)
-    yield Row("Python's start with the hook", "", helper, "Python alone", bare)
-    yield Row("Python's start with the hook, as a rank", "", rank, "Python alone", bare)
+    yield Row(HOOKED_START, "", helper, "Python alone", bare)
+    yield Row(RANK_START, "", rank, "Python alone", bare)
 
 
 def time_job_start(pods: int) -> Row:
@@ -64,7 +67,7 @@ def time_job_start(pods: int) -> Row:
     with create_namespace() as namespace:
         ours = repeat(partial(_time_first_output, namespace, jobs.script("start", ANNOUNCE, nodes=pods), pods))
         theirs = repeat(partial(_time_first_output, namespace, plain, pods))
-    return Row("`kubectl apply` to the first output", f"{pods} pod{'s' * (pods > 1)}", ours, "A plain Job", theirs)
+    return Row(JOB_START, f"{pods} pod{'s' * (pods > 1)}", ours, "A plain Job", theirs)
 
 
 def _time_first_output(namespace: str, job: dict[str, Any], pods: int) -> Timing:

@@ -7,6 +7,8 @@ import pytest
 
 from benchmarks.__main__ import BENCHMARKS
 from benchmarks.endurance import mixed_faults
+from benchmarks.response_times import starts, targets
+from benchmarks.response_times.timing import Row, Timing
 from tests.support import ROOT, host_load
 from tests.support.benchmark_report import merge_sections, write
 from tests.support.host_load import Sample, find_load_before, find_load_during
@@ -108,3 +110,31 @@ def test_endurance_report_leaves_out_only_disturbed_times(monkeypatch: pytest.Mo
     assert f"| ETTR in the job's status | {mixed_faults.DISTURBED} |" in results
     assert "| Repeated steps | 8 |" in results
     assert "| Crash | 1 of 2 | 10 s | 10 s | 4 |" in mixed_faults.render_recoveries(observations)
+
+
+def test_start_of_a_job_is_judged_against_a_plain_job() -> None:
+    rows = [
+        Row(starts.JOB_START, "1 pod", Timing(3), "A plain Job", Timing(2)),
+        Row(starts.JOB_START, "2 pods", Timing(5), "A plain Job", Timing(1)),
+        Row("`status`", "", Timing(9), "`kubectl get`", Timing(1)),
+    ]
+    assert targets.judge_starts(rows).splitlines()[2:] == [
+        "| 1 pod | 1.5 | 1.5: met |",
+        "| 2 pods | 5.0 | 1.5: missed |",
+    ]
+
+
+def test_checkouts_are_compared_by_their_own_cpu_time() -> None:
+    def build_rows(cpu_seconds: float) -> list[Row]:
+        return [
+            Row(starts.HOOKED_START, "", Timing(9, cpu_seconds), "Python alone", Timing(9, 0.5)),
+            Row("`status`", "", Timing(9, cpu_seconds), "`kubectl get`", Timing(9, 0.5)),
+            Row("`doctor`", "", Timing(9, cpu_seconds)),
+            Row("Dashboard: a job", "", Timing(9)),
+        ]
+
+    assert targets.compare_checkouts(build_rows(0.6), build_rows(1.0)).splitlines()[2:] == [
+        "| Python's start with the hook |  | 500 | 0.20 | 0.25: met |",
+        "| `status` |  | 1,000 | 0.60 | 0.5: missed |",
+        "| `doctor` |  | 1,000 | 0.60 |  |",
+    ]

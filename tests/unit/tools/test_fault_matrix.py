@@ -5,8 +5,16 @@ from typing import Any
 
 import pytest
 
-from benchmarks.fault_matrix.__main__ import INJECTIONS, add, list_pending
-from benchmarks.fault_matrix.report import MIN_TIMED_INJECTIONS, Injection, Record, render_outcomes, render_times
+from benchmarks.fault_matrix.__main__ import INJECTIONS, PAGE, add, list_pending, load_record
+from benchmarks.fault_matrix.report import (
+    MIN_TIMED_INJECTIONS,
+    Injection,
+    Record,
+    render_outcomes,
+    render_targets,
+    render_times,
+    report,
+)
 from ciuic_api.wire.messages import Tier
 
 KILLED: dict[str, Any] = {
@@ -38,6 +46,10 @@ def test_measurements_resume_until_the_code_changes() -> None:
     assert record["kill"] == PROVENANCE | {"code": "a c", "injections": [KILLED]}
 
 
+def test_page_shows_the_recorded_injections() -> None:
+    assert PAGE.read_text().startswith(report(load_record()))
+
+
 def test_table_shows_recovery_action() -> None:
     record: Record = {}
     for item in (KILLED, KILLED | {"failure": "delete-pod", "replaced": 1}):
@@ -58,7 +70,7 @@ def read_rows(render: Callable[[Record], str], count: int, **changes: Any) -> li
 
 
 def judge(**changes: Any) -> str:
-    return read_rows(render_times, MIN_TIMED_INJECTIONS, **changes)[0]["target"]
+    return read_rows(render_targets, MIN_TIMED_INJECTIONS, **changes)[0]["targets"]
 
 
 def test_few_injections_show_no_times() -> None:
