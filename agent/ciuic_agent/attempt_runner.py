@@ -181,6 +181,8 @@ class AttemptRunner:
         match message:
             case messages.CheckpointWritten():
                 self._checkpoints.handle_checkpoint_written()
+            case messages.RequestMade():
+                self._checkpoints.handle_request()
             case messages.SettingsResolved():
                 self.ranks.settings = message.summary
             case messages.ProfileWritten():

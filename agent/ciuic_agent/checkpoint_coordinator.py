@@ -263,6 +263,10 @@ class CheckpointCoordinator:
         # An earlier start would take the connections that the restore needs.
         self.replicator.begin_attempt(directive)
 
+    def handle_request(self) -> None:
+        if self._script is not None and self._script.attempt is not None:
+            self._script.attempt.wake()
+
     def handle_rank_failed(self, has_failed: bool = True) -> None:
         if self._script is not None and self._ranks_started_at is not None:
             self._script.handle_rank_failed(has_failed)

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 import psutil
 
-from ciuic.ipc import fault_injection, flight_recorder, fork_points, launchers, progress, rank_env
+from ciuic.ipc import fault_injection, flight_recorder, fork_points, launchers, messages, progress, rank_env
 from ciuic.ipc.atomic_files import link_atomically
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, BYTECODE_DIR, SITE_DIR, RankVariables, write_instruction
 from ciuic.ipc.launchers import Topology
@@ -122,7 +122,7 @@ class Launcher:
         self.scratch_dir = scratch_dir
         self.packages_dir = self._host.prepare_packages(scratch_dir)
         self.caches = CacheVolume(config, environ)
-        self.socket_path = scratch_dir / "messages.sock"
+        self.socket_path = scratch_dir / messages.SOCKET_NAME
         self.log_dir = scratch_dir / "logs"
         self.trackers = [kind for kind in (config.training or {}).get("trackers", []) if kind != "JsonStdout"]
         """The trackers that write files to `log_dir`."""

@@ -103,7 +103,7 @@ class _RemotePod:
 
 
 class Attempt:
-    """The event loop may read the attributes and call `start` and `handle_ranks_exited`. They touch no volume."""
+    """The event loop may read the attributes and call the first group of methods, which touch no volume."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class Attempt:
         self._group = group
         self._on_work = on_work
         self._expects_peers = expects_peers
-        self.watcher = watcher = Watcher(config, directive, disk, restore.staging, plan, periods)
+        self.watcher = watcher = Watcher(config, directive, disk, restore.staging, plan, periods, self.wake)
         self._is_withdrawn = restore.outcome is not None and restore.outcome.is_withdrawn
         self._own = plan if plan and plan.checkpoint else None
         self._loaded = automatic.build_on(self._own) if automatic else self._own
@@ -146,11 +146,11 @@ class Attempt:
             self._coordinator = Coordinator(config, directive.attempt, pods, watcher.newest, has_automatic_save)
         self.is_final = False
         """Whether the ranks have exited and this pod will find no further checkpoint."""
+        self._watching = Worker("directory", self._watch)
         group.register("look", lambda orders: None if self.is_final else watcher.look(orders), Orders)
         group.register("offer", watcher.offer, Proposal)
         group.register("hold", watcher.hold, Assignment)
         self._round_seconds = config.nodes / MAX_REQUESTS_PER_SECOND
-        self._watching = Worker("directory", self._watch)
         self._coordinating = Worker("coordinator", self._coordinate)
         self._directory: Path | None = None
         self._exited_at = self._answered_at = self._abandoned_at = math.inf
@@ -245,7 +245,11 @@ class Attempt:
         if self.watcher.ending is None:
             self._exited_at = time.monotonic()
             self.watcher.ending = ending
-            self._watching.wake()
+            self.wake()
+
+    def wake(self) -> None:
+        """End the pause between two scans if the coordinator or a process waits for one. Any thread may call this."""
+        self._watching.wake()
 
     # --- Threads ---
 
@@ -291,7 +295,9 @@ class Attempt:
             self.is_final = is_last
             if is_last or self.update is not None or watcher.view.pending or batches != self._disk.journal.batches:
                 self._on_work()
-            if self._config.nodes == 1 or (watcher.view.report, watcher.view.ending) != (before.report, before.ending):
+            view = watcher.view
+            has_news = (view.report, view.ending) != (before.report, before.ending)
+            if has_news or (self._config.nodes == 1 and view != before):
                 self._coordinating.wake()
             self._pause(processes, orders, scan_seconds=time.monotonic() - started_at)
 
@@ -331,8 +337,13 @@ class Attempt:
         shortest, longest = POLL_SECONDS
         watcher = self.watcher
         next_at = time.monotonic() + min(longest, shortest + 5 * scan_seconds)
-        while time.monotonic() < next_at and not self.is_final:
-            self._watching.sleep(REQUEST_POLL_SECONDS if watcher.ending is None else REQUEST_POLL_SECONDS / 5)
+        earliest_at = time.monotonic() + (REQUEST_POLL_SECONDS if watcher.ending is None else REQUEST_POLL_SECONDS / 5)
+        while not self.is_final:
+            self._watching.sleep(next_at - time.monotonic())
+            if time.monotonic() >= next_at:
+                return
+            # A proposal that keeps failing brings new orders after each scan, and must not occupy a core.
+            time.sleep(max(0.0, earliest_at - time.monotonic()))
             is_stale = watcher.view.ending != watcher.ending and not self._problem
             if watcher.orders != orders or is_stale or processes.has_new_request(watcher.activity):
                 return
@@ -373,11 +384,13 @@ class Attempt:
         while not coordinator.orders.is_final:
             if self.is_final or self._coordinating.stopping:
                 coordinator.give_up()
+                coordinator.close()
                 return
             if coordinator.poll():
                 self._answered_at = time.monotonic()
             is_awaited = watcher.view.report is not None or 0 <= time.monotonic() - self._exited_at < PEER_WAIT_SECONDS
             self._coordinating.sleep(self._round_seconds + (REQUEST_POLL_SECONDS if is_awaited else POLL_SECONDS[0]))
+        coordinator.close()
         self._answered_at = math.inf
 
     def _back_up_databases(self) -> None:

@@ -9,6 +9,7 @@ for writing.
 """
 
 import enum
+import fnmatch
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -27,6 +28,7 @@ from ciuic.ipc.checkpoint_directory import (
     TrainingStage,
     list_stage_directories,
 )
+from ciuic.ipc.files import list_names
 from ciuic.ipc.processes import ProcessRecord
 from ciuic.ipc.progress import Progress, ProgressReader, Source
 from ciuic.system import procfs
@@ -74,6 +76,12 @@ class Activity:
     waiting: tuple[ProcessRecord, ...] = ()
     """The processes that wait until the agent has acted on this state."""
 
+    def only_continues(self, earlier: "Activity") -> bool:
+        """Return whether the ranks have done nothing but train since an earlier state."""
+        if len(self.steps) != len(earlier.steps) or replace(self, steps=earlier.steps) != earlier:
+            return False
+        return all(step >= before for step, before in zip(self.steps, earlier.steps, strict=True))
+
 
 class ProcessObserver:
     """Reads the records that the processes of one attempt keep in its directory.
@@ -89,7 +97,7 @@ class ProcessObserver:
         self._origin = origin
         self._directory = attempt_dir
         self._ranks_per_node = ranks_per_node
-        self._readers: dict[Path, ProgressReader] = {}
+        self._readers: dict[str, ProgressReader] = {}
         self._records: list[ProcessRecord] = []
         self.observations: list[Observations] = []
         """The observations as of the last `refresh`, the most recently changed ones last."""
@@ -116,13 +124,13 @@ class ProcessObserver:
             self._cluster.refresh()
             self.progress = [self._cluster.read()]
             return
-        paths = sorted(self._directory.glob("progress-[0-9]*"))
+        names = sorted(fnmatch.filter(list_names(self._directory), "progress-[0-9]*"))
         # A single pod has as many ranks as it starts workers.
-        self._ranks_per_node = len(paths) or self._ranks_per_node
-        for path in paths:
-            if path not in self._readers:
-                self._readers[path] = ProgressReader(path)
-        self.progress = [self._readers[path].read() for path in paths]
+        self._ranks_per_node = len(names) or self._ranks_per_node
+        for name in names:
+            if name not in self._readers:
+                self._readers[name] = ProgressReader(self._directory / name)
+        self.progress = [self._readers[name].read() for name in names]
 
     # --- Processes that wait for the agent ---
 

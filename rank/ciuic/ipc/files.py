@@ -65,6 +65,14 @@ def read_file(path: Path) -> bytes:
         return b""
 
 
+def list_names(directory: Path) -> list[str]:
+    """Return the names in a directory, or none if it cannot be read. `Path.glob` is too slow for polling."""
+    try:
+        return os.listdir(directory)  # noqa: PTH208
+    except OSError:
+        return []
+
+
 def clean_text(value: object) -> str:
     """Replace lone surrogates, which cannot be encoded in a report."""
     return str(value).encode(errors="replace").decode()

@@ -14,6 +14,8 @@ from typing import Union
 
 from ciuic.protocol.records import CheckpointId, RestoreFailure, Rollback
 
+SOCKET_NAME = "messages.sock"
+"""The agent's socket is beside the directories of the attempts."""
 MAX_DATAGRAM_BYTES = 64 * 1024
 FATAL_ERROR_PREFIX = "rank {rank}: "
 """Marks the line on stderr that holds the built-in trainer's fatal error, so that the agent can find it."""
@@ -69,7 +71,14 @@ class SettingsResolved:
     summary: str
 
 
-RankMessage = Union[CheckpointWritten, RankWarning, RollbackRequested, RestoreFailed, ProfileWritten, SettingsResolved]
+@dataclass(frozen=True)
+class RequestMade:
+    """Notifies the agent that a script's process waits for an answer to the request in its record."""
+
+
+RankMessage = Union[
+    CheckpointWritten, RankWarning, RollbackRequested, RestoreFailed, ProfileWritten, SettingsResolved, RequestMade
+]
 
 
 class Sender:
@@ -84,6 +93,9 @@ class Sender:
         datagram = json.dumps([type(message).__name__, asdict(message)]).encode()
         with suppress(OSError):
             self._socket.sendto(datagram, self._path)
+
+    def close(self) -> None:
+        self._socket.close()
 
 
 def bind(path: Path) -> socket.socket:

@@ -5,19 +5,21 @@ A record is one JSON file in the attempt's directory, and only its own process w
 of the startup hook. To report something new, add a field with a default, and pass it to `publish`; see `files.py` for
 the types. The agent deletes the record of a process that has ended, unless it still matters.
 
-A process that must wait for the agent calls `ask`, which puts a numbered `Request` into its record. The agent answers
-with a `Reply` instruction. A request stays open until the reply has its number, so the agent needs no memory of what it
-has answered.
+A process that must wait for the agent calls `ask`, which puts a numbered `Request` into its record and wakes the agent.
+The agent answers with a `Reply` instruction. A request stays open until the reply has its number, so the agent needs no
+memory of what it has answered.
 """
 
 from __future__ import annotations
 
 import enum
 import os
+import re
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -26,12 +28,13 @@ from ciuic.protocol.records import AdapterState, AdapterUse, Divergence, ShellEf
 
 from .attempt_directory import read_instruction, write_instruction
 from .checkpoint_directory import Observations
-from .files import read_json, write_json
+from .files import list_names, read_json, write_json
 from .ray_cluster import RayProcess
 from .save_requests import SaverState
 
 MAX_RECORDS = 2048
 REPLY_POLL_SECONDS = 0.01
+_RECORD_NAME = re.compile(r"process-(\d+)\.json")
 
 
 class ProcessRole(enum.IntEnum):
@@ -169,12 +172,8 @@ class ProcessRecord:
 
 def list_pids(directory: Path) -> list[int]:
     """Return the processes that have a record. If there are too many, those with the highest PIDs are kept."""
-    pids = []
-    for path in directory.glob("process-*.json"):
-        number = path.stem.removeprefix("process-")
-        if number.isdecimal() and 0 < int(number) < 2**31:
-            pids.append(int(number))
-    return sorted(pids)[-MAX_RECORDS:]
+    pids = (int(match[1]) for match in map(_RECORD_NAME.fullmatch, list_names(directory)) if match)
+    return sorted(pid for pid in pids if 0 < pid < 2**31)[-MAX_RECORDS:]
 
 
 def read_record(directory: Path, pid: int) -> ProcessRecord:
@@ -226,6 +225,7 @@ def remove_record(directory: Path, pid: int) -> None:
             path.unlink()
 
 
+@lru_cache(MAX_RECORDS)  # The agent polls each record many times per second.
 def _get_record_file(directory: Path, pid: int) -> Path:
     return directory / f"process-{pid}.json"
 
@@ -262,6 +262,7 @@ def ask(directory: Path, timeout_seconds: float, **details: Any) -> Reply | None
         deadline = time.monotonic() + timeout_seconds
         publish(directory, request=Request(number, is_waiting=True, **details))
         try:
+            _notify_agent(directory)
             while True:
                 reply = _find_reply(directory, os.getpid(), number)
                 if reply is not None or time.monotonic() >= deadline:
@@ -269,6 +270,13 @@ def ask(directory: Path, timeout_seconds: float, **details: Any) -> Reply | None
                 time.sleep(REPLY_POLL_SECONDS)
         finally:
             publish(directory, request=Request(number))
+
+
+def _notify_agent(directory: Path) -> None:
+    from . import messages  # Its imports would slow down the start of every Python process.
+
+    with suppress(OSError), closing(messages.Sender(directory.parent / messages.SOCKET_NAME)) as sender:
+        sender.send(messages.RequestMade())
 
 
 def _find_reply(directory: Path, pid: int, number: int) -> Reply | None:

@@ -16,6 +16,7 @@ import math
 import time
 import uuid
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Protocol, TypeVar
 
 import msgspec
@@ -29,7 +30,7 @@ from ciuic_agent.saves.patterns import list_numbers
 from ciuic_agent.saves.watch import completion
 from ciuic_agent.saves.watch.completion import CompleteSave, Offer, Settings, View
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_store.backends.transfers import run_concurrently
+from ciuic_store.backends.transfers import MAX_THREADS
 from ciuic_store.parts import CheckpointPart, FileEntry, SaveKind
 
 logger = logging.getLogger(__name__)
@@ -119,6 +120,8 @@ class Coordinator:
         self._config = config
         self._attempt = attempt
         self._pods = pods
+        self._threads = ThreadPoolExecutor(MAX_THREADS, "pods")
+        """Starting new threads would cost more than the calls of a round."""
         self._is_step_taken = is_step_taken
         self._clock = clock
         self.orders = Orders()
@@ -186,8 +189,16 @@ class Coordinator:
         self.orders = replace(self.orders, is_final=True)
         self._ask(lambda slot: self._pods[slot].look(self.orders))
 
+    def close(self) -> None:
+        """End the threads after the last round."""
+        self._threads.shutdown(wait=False)
+
     def _call_all(self, call: Callable[[int], Result | None]) -> list[Result | None]:
-        return run_concurrently(call, range(len(self._pods))) if len(self._pods) > 1 else [call(0)]
+        others = [self._threads.submit(call, slot) for slot in range(1, len(self._pods))]
+        try:
+            return [call(0), *(future.result() for future in others)]
+        finally:
+            wait(others)  # After an error, the next round must not overtake these calls.
 
     def _ask(self, call: Callable[[int], Result | None]) -> list[Result] | None:
         results = [answer for answer in self._call_all(call) if answer is not None]

@@ -164,6 +164,8 @@ class PartBuilder:
 
         A dataset or an environment would be stored once for each pod, and be fetched by each new one.
         """
+        if sum(entry.version.size_bytes for entry in files.values()) <= LARGE_MIRROR_BYTES:
+            return ""
         disk = self._disk
         saves = {*disk.journal.saves, *written}
         if not disk.output_directories:  # There, a restore also puts all other files into `written`.

@@ -12,6 +12,7 @@ Sizes and times only detect that a file has changed. What happens to it depends 
 The *group* is the set of files that have changed since the ranks last moved on.
 """
 
+import dataclasses
 import math
 from collections.abc import Container, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
@@ -144,6 +145,23 @@ class Tracker:
     def may_have_open_files(self, listing: Listing) -> bool:
         """Return whether the next scan must look for open files, which is costly."""
         return listing != self.scan.listing or not all(file.is_closed for file in self.files.values())
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether all changes are closed, and the ranks have moved on since."""
+        return self._is_group_closed
+
+    def has_news(self, listing: Listing) -> bool:
+        """Return whether some files have a change that the last scan has not seen, and that may be part of a save."""
+        changed = [path for path, version in listing.items() if version != self.scan.listing.get(path)]
+        if any(path not in self.files or self._is_declared(path) for path in changed):
+            return True
+        return bool(self._select_plain(changed))
+
+    def pass_steps(self, steps: Sequence[int]) -> None:
+        """Note steps that have passed without a save, so that the next one is not taken for older than it is."""
+        lowest, highest = min(steps, default=None), max(steps, default=None)
+        self.scan = dataclasses.replace(self.scan, lowest_step=lowest, highest_step=highest)
 
     def observe(self, scan: Scan) -> None:
         before = self.scan

@@ -3,6 +3,9 @@
 Each pod lists the files through its own mount, because a caching mount shows the writes of other nodes late. Polling is
 used instead of inotify, which does not work on such mounts either.
 
+A pod is *quiet* once its ranks have only trained and logged for a while. It then reads just the processes' records
+between two occasional scans, and lists the checkpoint directories only if a save could appear there without a report.
+
 Invariant: the script's files are never changed while it runs. Only `_mirror_deletions` removes any.
 """
 
@@ -49,8 +52,8 @@ from ciuic_store.parts import (
 
 logger = logging.getLogger(__name__)
 
-FRAMEWORK_SCAN_SECONDS = 5.0
-"""While a framework reports the saves, the directory is only listed for its logs."""
+IDLE_SCAN_SECONDS = 5.0
+"""While the pod is quiet or a framework reports the saves, the directories are only listed for their other files."""
 COLLECT_SECONDS = 5.0
 """Between two checkpoints, an output directory is searched for new files this often."""
 MAX_DELETED = 64
@@ -86,9 +89,14 @@ class Watcher:
         staging: StagingArea,
         plan: RestorePlan | None,
         periods: PeriodLog,
+        on_orders: Callable[[], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Take the prepared directories as the baseline. `plan` is what was restored to them."""
+        """Take the prepared directories as the baseline. `plan` is what was restored to them.
+
+        `on_orders` is called in another thread when new orders await a poll.
+        """
+        self._on_orders = on_orders
         self._config = config
         self._disk = disk
         self._staging = staging
@@ -133,6 +141,9 @@ class Watcher:
         self._handled: tuple[Save, ...] = ()
         self._begun: set[str] = set()
         self._concluded = ""
+        self._applied_orders: Orders | None = None
+        """The orders of the last poll, unless that has failed."""
+        self._busy_at = clock()
         self._collect_at = self._skips_saves_until = -math.inf
         self._skipped: set[str] = set()
         """The paths of the saves since the last checkpoint, if one of them did not have to wait for the agent."""
@@ -159,6 +170,16 @@ class Watcher:
             return
         with self._disk.access():
             orders = self.orders
+            activity = processes.read_activity(has_exited=self.ending is not None)
+            if self._is_busy(activity, orders):
+                self._busy_at = self._clock()
+            elif self._may_skip_scan(activity):
+                self.activity = activity
+                self.tracker.pass_steps(activity.steps)
+                self.view = replace(self.view, lowest_step=self.tracker.scan.lowest_step)
+                self._staging.make_room()
+                return
+            self._applied_orders = None
             self._staging.uploading = orders.upload
             if self.candidate is not None and self.candidate.proposal.token == orders.concluded:
                 self._conclude(self.candidate)
@@ -170,6 +191,29 @@ class Watcher:
             self._record_batches()
             self._staging.make_room()
             self._disk.store_journal()
+            self._applied_orders = orders
+
+    def _is_busy(self, activity: Activity, orders: Orders) -> bool:
+        """Return whether anything but training and logging is under way, or has happened since the last poll."""
+        view = self.view
+        has_news = orders != self._applied_orders or not activity.only_continues(self.activity)
+        is_saving = activity.is_saving_state or activity.open_saves or activity.waiting or self._list_reports()
+        is_taking = self.candidate or view.declared or view.pending or self._disk.journal.unfetched
+        is_ending = self.ending is not None or self.has_failed_rank
+        return bool(has_news or is_saving or is_taking or is_ending or not self.tracker.is_at_rest)
+
+    def _may_skip_scan(self, activity: Activity) -> bool:
+        """Return whether the pod is quiet, has scanned lately, and has no save that only a scan would find."""
+        now = self._clock()
+        if now - self._busy_at <= completion.QUIET_SECONDS or now - self.tracker.scan.now > IDLE_SCAN_SECONDS:
+            return False
+        is_declared = self._config.checkpoint_pattern or self._config.completion_marker
+        is_observed = self.newest is not None and self.newest.kind is SaveKind.OBSERVED and not is_declared
+        if activity.reports_saves or is_observed:
+            return True
+        roots = self._disk.journal.roots
+        # A directory that the job does not own as a whole may be a team's volume, of which only a scan lists a part.
+        return all(roots.values()) and not self.tracker.has_news(self._disk.list_below(*roots))
 
     def try_to_finish(self) -> None:
         """Set `has_finished` if the ranks have succeeded, and the pod has no duty for the pods that still run.
@@ -214,7 +258,7 @@ class Watcher:
         before = processes.read_activity(has_exited=ending is not None)
         self._open_directories(before)
         is_idle = before.reports_saves and before.saves == self.activity.saves and ending is None
-        is_due = is_forced or not is_idle or self._clock() - tracker.scan.now > FRAMEWORK_SCAN_SECONDS
+        is_due = is_forced or not is_idle or self._clock() - tracker.scan.now > IDLE_SCAN_SECONDS
         self.activity = before
         after = before
         reports = self._list_reports()
@@ -467,11 +511,14 @@ class Watcher:
 
     def look(self, orders: Orders) -> View:
         is_probing = orders.probes != self.orders.probes and self._config.nodes > 1
+        is_new = orders != self.orders
         self.orders = orders
         self.heard_at = self._clock()
         self.is_asked = False
         if is_probing:
             self.view = replace(self.view, volume=None)
+        if is_new:
+            self._on_orders()
         return self.view
 
     def offer(self, proposal: Proposal) -> Offer | None:

@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
@@ -12,15 +13,18 @@ from typing import Any
 import pytest
 
 from ciuic.hook.adapters.remote_files import WHOLE_FILE
-from ciuic.ipc import exits, processes
+from ciuic.ipc import exits, messages, processes
 from ciuic.ipc.checkpoint_directory import Observations, Save, Scope, TrainingStage
 from ciuic.ipc.files import write_json
 from ciuic.ipc.processes import Evidence, ForkPoint, ProcessRecord, ProcessRole, Program, Request, Worker
 from ciuic.ipc.save_requests import Answer, AutomaticSave, SaverState
 from ciuic.protocol.records import Finding
 from ciuic_agent.ranks.hidden_failures import ProgramExits
+from ciuic_agent.ranks.launch import Launcher
 from ciuic_agent.ranks.processes import Witness, find_exit
+from ciuic_agent.ranks.reporting import decode_rank_message
 from ciuic_api.wire.messages import UNKNOWN_SIGNAL_EXIT_CODE
+from tests.support.builders import agent_config
 from tools.processes.waiting import GUARD_SECONDS
 
 UNUSED_PID = 2**30
@@ -107,6 +111,16 @@ def test_only_the_reply_to_the_latest_request_ends_a_wait(tmp_path: Path) -> Non
         processes.answer(tmp_path, waiting[0], files={"/a": "/b"})
         assert reply.result() == processes.Reply(2, files={"/a": "/b"})
         assert processes.select_waiting(tmp_path, waiting) == []
+
+
+def test_request_wakes_the_agent() -> None:
+    with tempfile.TemporaryDirectory() as scratch:  # The path of a socket must be short.
+        launcher = Launcher(agent_config(), {}, Path(scratch, "memory"), Path(scratch))
+        directory = launcher.get_attempt_dir(1)
+        directory.mkdir()
+        with messages.bind(launcher.socket_path) as receiver:
+            processes.ask(directory, 0.0)
+            assert decode_rank_message(receiver.recv(messages.MAX_DATAGRAM_BYTES)) == messages.RequestMade()
 
 
 def test_records_of_ended_processes_are_deleted_unless_they_matter(tmp_path: Path) -> None:
