@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR
-from ciuic_agent import log, prctl
+from ciuic_agent import allocator, log, prctl
 from ciuic_agent.host import get_host
 from ciuic_agent.ranks import processes
 from ciuic_agent.ranks.launch import AttachedLauncher, Launcher
@@ -46,6 +46,7 @@ def set_up_agent(environ: Mapping[str, str]) -> AgentSetup:
     if text is None:
         sys.exit(f"{agent_config.ENV} is not set. The agent only runs in pods created by the DeepSeekJob operator.")
     config = agent_config.decode(text)
+    allocator.manage_heap()
     register_environment(environ)
     register_mounted_secrets(config.secret_paths)
     if get_host(config).owns_gpus:
