@@ -31,7 +31,7 @@ class BufferTier(MemoryTier):
     def receive(self, reader: ShardReader, *, persist: bool) -> None:
         """A snapshot has only one checksum, so it is verified as a whole while it is written."""
         record = reader.manifest.shards[0]
-        ranges = [(reader.key(0), block) for block in list_blocks(record.size_bytes, reader.request_bytes)]
+        ranges = [(reader.key(0), block) for block in list_blocks(record.size_bytes)]
         with self._reserve_for_download(record.size_bytes) as buffer, closing(reader.download(ranges)) as blocks:
             crc32 = self._fill(
                 buffer, record.checkpoint, record.size_bytes, lambda _: map(memoryview, blocks), may_continue=False

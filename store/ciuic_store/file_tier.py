@@ -5,11 +5,13 @@
 <checkpoint>/persist       the part must be uploaded, and `uploaded` follows when that has ended
 
 Nothing is locked. The ranks may delete or reuse any part except the newest, so a reader relies on the checksums.
+A received part overwrites the files of the one that it replaces, because new pages cost more than the copy into them.
 """
 
+import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
@@ -22,8 +24,16 @@ from ciuic.ipc.save_requests import RECORD_FILE
 from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.transfers import count_copy_threads, run_concurrently
 from ciuic_store.locations import Download, Fetcher, Location
-from ciuic_store.manifest import DamagedCheckpointError, list_blocks
-from ciuic_store.parts import CheckpointPart, FileChangedError, FileTree, LocalPart, apply_version
+from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, list_blocks
+from ciuic_store.parts import (
+    CheckpointPart,
+    FileChangedError,
+    FileTree,
+    FileVersion,
+    LocalPart,
+    apply_version,
+    list_versions,
+)
 from ciuic_store.shards import ShardReader
 from ciuic_store.snapshots import checksum
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
@@ -48,11 +58,13 @@ class _Record(msgspec.Struct, frozen=True):
 class FileTier:
     """A `PartTier`. Of its other methods, `add`, `verify`, `move` and `sweep` take time."""
 
-    def __init__(self, directories: Sequence[Path], slot: int, find_room: Callable[[int], Path]) -> None:
-        """`find_room` returns the one of `directories` that has room for a number of bytes, or raises
-        MemoryTierFull."""
+    def __init__(self, directories: Sequence[Path], slot: int, find_room: Callable[[int, Path | None], Path]) -> None:
+        """`find_room` returns the one of `directories` that has room for a number of bytes once a discarded part is
+        gone, or raises MemoryTierFull."""
         self._directories = directories
         self._find_room = find_room
+        self._reusable: set[Path] = set()
+        """The received parts that no rank has seen. A script may map a restored file for as long as it runs."""
         self.slot = slot
         self.part_bytes: int | None = None
         """The size of the last part that was offered to this tier, even if it did not fit."""
@@ -67,6 +79,8 @@ class FileTier:
         return sorted(headers, reverse=True)
 
     def get_files_dir(self, checkpoint: CheckpointId) -> Path:
+        """Return the place of a part's files. They may be linked, so they are never overwritten from now on."""
+        self._reusable.difference_update([directory / str(checkpoint) for directory in self._directories])
         return self._locate(checkpoint) / "files"
 
     def summarize(self, checkpoint: CheckpointId) -> PartSummary:
@@ -139,9 +153,14 @@ class FileTier:
         if not part.is_automatic or any(name.startswith("/") or tree.is_directory(f"/{name}") for name in part.files):
             raise DamagedCheckpointError(f"the part of pod {self.slot} is not this automatic save")
         self.part_bytes = part.list_offsets(0)[-1]
-        self.sweep()
-        directory = self._find_room(self.part_bytes)
+        replaced = self._take_reusable()
+        self.sweep(spared=replaced)
+        directory = self._find_room(self.part_bytes, replaced)
         with _preparing(directory) as partial:
+            reused = set[str]()
+            if replaced is not None and replaced.parent == directory:
+                reused = _reuse_files(replaced / "files", partial / "files", part)
+            self.sweep()
             downloads = []
             for name, entry in part.files.items():
                 path = partial / "files" / name
@@ -149,14 +168,21 @@ class FileTier:
                 if entry.version.link:
                     path.symlink_to(entry.version.link)
                 else:
-                    path.touch(exist_ok=False)
+                    path.touch(exist_ok=name in reused)
                     downloads.append(Download(0, name, range(entry.version.size_bytes), path))
             fetcher.download(downloads)
             for download in downloads:
                 apply_version(download.target, part.files[download.name].version)
             if persist:
                 (partial / "persist").touch()
+            self._reusable.add(directory / str(part.checkpoint))
             _commit(partial, part, directory)
+
+    def _take_reusable(self) -> Path | None:
+        """Return a discarded part whose files may be overwritten, unless a sweep has deleted it."""
+        discarded = [path for path in self._reusable.copy() if not (path / RECORD_FILE).exists()]
+        self._reusable.difference_update(discarded)
+        return next(filter(Path.exists, discarded), None)
 
     def move(self, source: Path, target: Path) -> None:
         """Move the parts from one of the tier's directories to another. Raises OSError."""
@@ -190,9 +216,9 @@ class FileTier:
             (directory / str(checkpoint) / RECORD_FILE).unlink(missing_ok=True)
         return True
 
-    def sweep(self) -> None:
+    def sweep(self, spared: Path | None = None) -> None:
         for path in self._list_entries():
-            if not (path / RECORD_FILE).exists():
+            if path != spared and not (path / RECORD_FILE).exists():
                 shutil.rmtree(path, ignore_errors=True)
 
 
@@ -205,6 +231,28 @@ def _preparing(directory: Path) -> Iterator[Path]:
         yield partial
     finally:
         shutil.rmtree(partial, ignore_errors=True)
+
+
+def _reuse_files(source: Path, target: Path, part: CheckpointPart) -> set[str]:
+    """Give the large files of a part the pages of those in `source`, and return the names that got some.
+
+    Names change with the step, so the files are paired by size.
+    """
+    reused = set()
+    with suppress(FileNotFoundError):  # Another thread may be sweeping `source`.
+        old = _list_large_files(list_versions(source))
+        new = _list_large_files({name: entry.version for name, entry in part.files.items()})
+        for (_, old_name), (size_bytes, name) in zip(old, new, strict=False):
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            os.truncate((source / old_name).rename(target / name), size_bytes)
+            reused.add(name)
+    return reused
+
+
+def _list_large_files(versions: Mapping[str, FileVersion]) -> list[tuple[int, str]]:
+    """Return the size and name of each regular file that has a whole block, largest first."""
+    sizes = ((version.size_bytes, name) for name, version in versions.items() if not version.link)
+    return sorted((item for item in sizes if item[0] >= BLOCK_BYTES), reverse=True)
 
 
 def _commit(partial: Path, part: CheckpointPart, directory: Path) -> None:

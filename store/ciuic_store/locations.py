@@ -11,6 +11,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from ciuic.system.huge_pages import allocate_huge_pages
 from ciuic_store.backends.base import ObjectNotFoundError, StoreRejectedError, StoreUnreachableError
 from ciuic_store.backends.transfers import count_copy_threads, run_concurrently
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, list_blocks
@@ -68,7 +69,7 @@ class Location:
         members: list[list[range]] = []
         for key, span in pieces:
             last_key, last = requests[-1] if requests else ("", span)
-            if (key, span.start) == (last_key, last.stop) and len(last) + len(span) <= self._reader.request_bytes:
+            if (key, span.start) == (last_key, last.stop) and len(last) + len(span) <= BLOCK_BYTES:
                 requests[-1] = key, range(last.start, span.stop)
                 members[-1].append(span)
             else:
@@ -210,6 +211,7 @@ class Fetcher:
                 raise DamagedCheckpointError(f"its file {name} changed before it was uploaded")
         for block, data in zip(blocks, location.read(blocks), strict=True):
             with watch_volume(targets[block]), targets[block].open("r+b") as file:
+                allocate_huge_pages(file.fileno(), block.span.start, block.span.stop)
                 file.seek(block.span.start)
                 file.write(data)
             self._written.add((targets[block], block.span.start))

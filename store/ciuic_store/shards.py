@@ -50,7 +50,6 @@ class ShardReader:
     place: str = "the store"
     chunk_key: Callable[[str], str] | None = None
     """Returns the object key of a chunk. A pod has no chunks, and serves the files after their index."""
-    request_bytes: int = BLOCK_BYTES
 
     def read_original(self, rank: int) -> ShardStream:
         """Stream a rank's shard exactly as it was written."""

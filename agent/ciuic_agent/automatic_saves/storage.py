@@ -185,10 +185,13 @@ class AutomaticSaveStorage:
         shutil.rmtree(directory, ignore_errors=True)
         logger.warning("deleted automatic saves, because the job needs the %s and the %s has no room", medium, other)
 
-    def _find_room(self, name: str, size_bytes: int) -> Path:
+    def _find_room(self, name: str, size_bytes: int, replaced: Path | None) -> Path:
         with self._lock:
             for medium in (self._medium, _get_other(self._medium)):
-                if size_bytes <= self._count_free_bytes(medium):
+                free_bytes = self._count_free_bytes(medium)
+                if replaced is not None and replaced.is_relative_to(self._roots[medium]):
+                    free_bytes += count_used_bytes(replaced)
+                if size_bytes <= free_bytes:
                     return self._roots[medium] / name
         raise MemoryTierFull(f"neither the memory nor the disk has room for {format_bytes(size_bytes)}")
 

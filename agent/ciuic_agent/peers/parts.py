@@ -4,7 +4,6 @@ import threading
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import replace
 from http.client import HTTPException, HTTPSConnection
 
 import msgspec
@@ -16,12 +15,11 @@ from ciuic_store.backends.base import ObjectNotFoundError, StoreUnreachableError
 from ciuic_store.backends.transfers import (
     TransferCanceledError,
     TransferPool,
-    count_affordable_parts,
     count_copy_threads,
     run_concurrently,
 )
 from ciuic_store.locations import Location
-from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError, Manifest
+from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.shards import ShardReader
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartHolder, PartSummary, PartTier, Tiers, list_missing
@@ -29,9 +27,6 @@ from ciuic_store.volume_watch import watch_volume
 
 CONNECTIONS = count_copy_threads()
 _POOL = TransferPool(CONNECTIONS)
-LARGE_REQUEST_BYTES = 3 * BLOCK_BYTES
-MIN_PARTS_FOR_LARGE_REQUESTS = 128
-"""Each request holds the GIL for a while. glibc reuses freed buffers only if they are smaller than 32 MiB."""
 INDEX_PREFIX_BYTES = 64 * 1024
 """Most indexes fit into one request of this size."""
 BUSY_PEER_SECONDS = 20.0
@@ -84,8 +79,6 @@ class PartReader:
     def copy(self, number: int, tier: PartTier, before_write: Callable[[], None] = lambda: None) -> None:
         """Copy a part into a tier. `before_write` is called once its holder has answered. See `PartTier.receive`."""
         reader = self._open(number)
-        if count_affordable_parts() >= MIN_PARTS_FOR_LARGE_REQUESTS:
-            reader = replace(reader, request_bytes=LARGE_REQUEST_BYTES)
         before_write()
         tier.receive(reader, persist=self.summaries[number].persist)
 

@@ -209,8 +209,11 @@ class _Handler(BaseHTTPRequestHandler):
         if len(self.server.trusted) > MAX_CONNECTIONS // 2:
             self.send_header("Connection", "close")  # Other pods are waiting for their turn.
         self.end_headers()
+        # OpenSSL writes each record of 16 KiB separately. With this option, the kernel sends full packets.
+        self.connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, True)
         for start in range(0, len(body), WRITE_BYTES):
             self.wfile.write(memoryview(body)[start : start + WRITE_BYTES])
+        self.connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, False)
 
     def log_message(self, *_: object) -> None:
         """Keep requests out of the training log."""

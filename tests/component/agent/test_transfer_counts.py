@@ -227,14 +227,10 @@ def test_snapshots_of_all_ranks_share_their_connections(job: Job, tmp_path: Path
 
 
 @pytest.mark.parametrize("nodes", [2])
-@pytest.mark.parametrize(("affordable_parts", "requests"), [(3, 6), (1000, 2)])
-def test_copy_uses_large_requests_only_with_plenty_of_memory(
-    job: Job, affordable_parts: int, requests: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(parts, "count_affordable_parts", lambda: affordable_parts)
+def test_copy_needs_one_request_for_each_block(job: Job) -> None:
     job.pods[1].save(["state"], PART_BYTES)
     parts.copy_parts({1: job.pods[0].tiers[1]}, job.listeners[1], "", SAVE, lambda: True)
-    assert job.counts["requests"] == requests + 2, "the summary and the index need one each"
+    assert job.counts["requests"] == PART_BYTES // BLOCK_BYTES + 2, "the summary and the index need one each"
     assert job.counts["TLS reads in Python"] < 100, "each block has 512 TLS records"
 
 
