@@ -30,7 +30,7 @@ from .checkpoints import checkpoints
 from .patching import after_fork, find_distributed, guarded, is_capturing, log
 from .resume import training_stages
 
-PAUSE_FACTOR = 500
+PAUSE_FACTOR = 10_000
 """The pause after a check is this multiple of its cost."""
 DEVICE_BYTES_PER_SECOND = 1e12
 FINAL_WAIT_SECONDS = 2.0
