@@ -31,7 +31,7 @@ BENCHMARKS = {
     "compatibility": Benchmark(
         "compatibility.__main__", "Real frameworks through four faults; needs root", measures_time=False
     ),
-    "hook-overhead": Benchmark("hook_overhead", "The CPU time that the startup hook adds"),
+    "hook-overhead": Benchmark("hook_overhead", "The CPU time of the hook and the agents between saves"),
     "local-overhead": Benchmark("local_overhead", "The start and the steps of a local run compared with torchrun"),
     "response-times": Benchmark(
         "response_times.__main__", "Commands, the dashboard and a job's start beside kubectl; needs `make images`"
