@@ -34,6 +34,8 @@ from ciuic_store.volume_watch import watch_volume
 MAX_LINK_STEPS = 256
 """A link is resolved through at most this many names, which also ends cycles."""
 SAMPLE_BYTES = 4096
+FILE_TIME_LAG_SECONDS = 0.01
+"""The kernel takes file times from a clock that advances only once per tick."""
 NO_STEP = -1
 PERMISSION_BITS = 0o777
 DEFAULT_MODE = 0o644

@@ -64,14 +64,13 @@ from ciuic_api.wire.messages import (
     PodWarning,
     RankState,
 )
+from ciuic_store.parts import FILE_TIME_LAG_SECONDS
 from ciuic_store.volume_watch import watch_volume
 
 logger = logging.getLogger(__name__)
 
 COMMAND_LOCATION = "the job's command"
 """Names the files that are read to start the ranks, if their volume blocks."""
-FILE_TIME_LAG_SECONDS = 0.01
-"""The kernel takes file times from a clock that advances only once per tick."""
 Start = Callable[[], None]
 """A function that starts processes, and may block."""
 

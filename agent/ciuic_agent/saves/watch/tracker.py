@@ -14,7 +14,9 @@ The *group* is the set of files that have changed since the ranks last moved on.
 
 import dataclasses
 import math
+import os
 from collections.abc import Container, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -23,7 +25,15 @@ from ciuic_agent.saves.disk import has_been_appended_to
 from ciuic_agent.saves.patterns import Declarations, find_container, is_lock_file, is_within, is_within_any
 from ciuic_agent.saves.processes import Access
 from ciuic_agent.saves.watch.completion import PATIENCE_SECONDS, QUIET_SECONDS, Changes, DeclaredSave
-from ciuic_store.parts import NO_STEP, FileEntry, FileRole, FileVersion, read_sample, read_version
+from ciuic_store.parts import (
+    FILE_TIME_LAG_SECONDS,
+    NO_STEP,
+    FileEntry,
+    FileRole,
+    FileVersion,
+    read_sample,
+    read_version,
+)
 
 VOLATILE_CHANGES = 3
 VOLATILE_SECONDS = 60.0
@@ -103,6 +113,9 @@ class Tracker:
         """
         self._declarations = declarations
         self.scan = Scan(now=-math.inf, listing=listing)
+        self._skipped_scans: list[tuple[float, Scan]] = []
+        """The wall-clock time and the steps of each poll since the last scan."""
+        self._has_listed_directories = False
         self._foreign: dict[str, FileVersion] = {}
         self.known = dict(known)
         """The files of the last checkpoint."""
@@ -158,10 +171,15 @@ class Tracker:
             return True
         return bool(self._select_plain(changed))
 
-    def pass_steps(self, steps: Sequence[int]) -> None:
-        """Note steps that have passed without a save, so that the next one is not taken for older than it is."""
+    def skip_scan(self, steps: Sequence[int], wall_seconds: float, *, has_listed_directories: bool) -> None:
+        """Note the steps of a poll that began at `wall_seconds`, so that the next scan can date the changes it finds.
+
+        With `has_listed_directories`, the poll has found no news in the checkpoint directories.
+        """
         lowest, highest = min(steps, default=None), max(steps, default=None)
         self.scan = dataclasses.replace(self.scan, lowest_step=lowest, highest_step=highest)
+        self._skipped_scans.append((wall_seconds, self.scan))
+        self._has_listed_directories = has_listed_directories
 
     def observe(self, scan: Scan) -> None:
         before = self.scan
@@ -184,9 +202,35 @@ class Tracker:
                 changed.add(path)
             if file is not None and self._follow_access(path, file):
                 changed.add(path)
+        changed -= self._replay_skipped_scans(changed)
         self._follow_group(changed, before)
         for path in self._group if scan.reported else ():  # Another pod may have begun the save.
             self.files[path].is_proven |= is_within_any(path, scan.reported)
+
+    def _replay_skipped_scans(self, changed: Set[str]) -> set[str]:
+        """Give changes the step and the group that a scan in each poll would have given them, and return those.
+
+        Otherwise, a file from the steps before a save would be undone with it. The clock of a network mount may be
+        wrong, so no file that can make a save is dated in this way.
+        """
+        skipped_scans, self._skipped_scans = self._skipped_scans, []
+        times = {}
+        for path in self._select_plain(changed) if skipped_scans else ():
+            was_listed = self._has_listed_directories and self._declarations.is_in_directory(path)
+            if not was_listed and not self._is_declared(path):
+                with suppress(FileNotFoundError):  # A copy may keep the other time of its source.
+                    times[path] = os.lstat(path).st_ctime + FILE_TIME_LAG_SECONDS
+        present = self.scan
+        dated: set[str] = set()
+        for wall_seconds, scan in skipped_scans if times else ():
+            self.scan = scan
+            found = {path for path, seconds in times.items() if seconds < wall_seconds} - dated
+            for path in found:
+                self.files[path].changed_step = self._step
+            self._follow_group(found, scan)
+            dated |= found
+        self.scan = present
+        return dated
 
     def _follow_steps(self, before: Scan) -> None:
         scan = self.scan

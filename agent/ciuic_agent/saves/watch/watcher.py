@@ -170,12 +170,14 @@ class Watcher:
             return
         with self._disk.access():
             orders = self.orders
+            wall_seconds = time.time()
             activity = processes.read_activity(has_exited=self.ending is not None)
             if self._is_busy(activity, orders):
                 self._busy_at = self._clock()
             elif self._may_skip_scan(activity):
                 self.activity = activity
-                self.tracker.pass_steps(activity.steps)
+                has_listed = not self._expects_reports(activity)
+                self.tracker.skip_scan(activity.steps, wall_seconds, has_listed_directories=has_listed)
                 self.view = replace(self.view, lowest_step=self.tracker.scan.lowest_step)
                 self._staging.make_room()
                 return
@@ -207,13 +209,17 @@ class Watcher:
         now = self._clock()
         if now - self._busy_at <= completion.QUIET_SECONDS or now - self.tracker.scan.now > IDLE_SCAN_SECONDS:
             return False
-        is_declared = self._config.checkpoint_pattern or self._config.completion_marker
-        is_observed = self.newest is not None and self.newest.kind is SaveKind.OBSERVED and not is_declared
-        if activity.reports_saves or is_observed:
+        if self._expects_reports(activity):
             return True
         roots = self._disk.journal.roots
         # A directory that the job does not own as a whole may be a team's volume, of which only a scan lists a part.
         return all(roots.values()) and not self.tracker.has_news(self._disk.list_below(*roots))
+
+    def _expects_reports(self, activity: Activity) -> bool:
+        """Return whether the hook will report the next save."""
+        is_declared = self._config.checkpoint_pattern or self._config.completion_marker
+        is_observed = self.newest is not None and self.newest.kind is SaveKind.OBSERVED and not is_declared
+        return activity.reports_saves or is_observed
 
     def try_to_finish(self) -> None:
         """Set `has_finished` if the ranks have succeeded, and the pod has no duty for the pods that still run.
