@@ -93,6 +93,7 @@ class RankGroup:
         self._wake = wake
         self._host = get_host(config)
         self._attempt = 0
+        self._attempt_dir = launcher.get_attempt_dir(0)
         self._survivors = survivors
         self._standby = standby
         self._shared_memory = SharedMemoryCleaner(config, launcher.memory_dir)
@@ -134,10 +135,6 @@ class RankGroup:
     @property
     def _ranks(self) -> list[RankProcess]:
         return list(self.processes.members.values())
-
-    @property
-    def _attempt_dir(self) -> Path:
-        return self._launcher.get_attempt_dir(self._attempt)
 
     # --- Between attempts ---
 
@@ -252,6 +249,7 @@ class RankGroup:
 
     def _begin_observing(self, directive: Directive, specs: Sequence[RankSpec]) -> None:
         self._attempt = directive.attempt
+        self._attempt_dir = self._launcher.get_attempt_dir(directive.attempt)
         self._resizable = (directive, specs) if self._launcher.nodes == 1 else None
         if not self._has_managed_loop:
             self._activity = {rank.number: ActivityTracker() for rank in specs}

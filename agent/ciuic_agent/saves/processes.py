@@ -9,10 +9,9 @@ for writing.
 """
 
 import enum
-import fnmatch
 import os
+import re
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -35,6 +34,7 @@ from ciuic.system import procfs
 from ciuic_agent.ranks.ray_cluster import ClusterProgress, has_ray_node
 
 MAX_POD_BATCHES = 1024
+_PROGRESS_NAME = re.compile("progress-[0-9]")
 
 
 class Access(enum.IntEnum):
@@ -124,7 +124,7 @@ class ProcessObserver:
             self._cluster.refresh()
             self.progress = [self._cluster.read()]
             return
-        names = sorted(fnmatch.filter(list_names(self._directory), "progress-[0-9]*"))
+        names = sorted(filter(_PROGRESS_NAME.match, list_names(self._directory)))
         # A single pod has as many ranks as it starts workers.
         self._ranks_per_node = len(names) or self._ranks_per_node
         for name in names:
@@ -264,12 +264,11 @@ class ProcessObserver:
         files: dict[str, Access] = {}
         writers = {}
         for pid in procfs.list_descendants(os.getpid()):
-            with suppress(OSError):  # The process may have just exited.
-                for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-                    target = procfs.read_link(pid, f"fd/{descriptor.name}")
-                    if target and is_watched(target) and (access := _read_access(pid, descriptor.name)):
-                        files[target] = max(access, files.get(target, access))
-                        writers[target] = pid
+            for descriptor in list_names(Path(f"/proc/{pid}/fd")):
+                target = procfs.read_link(pid, f"fd/{descriptor}")
+                if target and is_watched(target) and (access := _read_access(pid, descriptor)):
+                    files[target] = max(access, files.get(target, access))
+                    writers[target] = pid
             for target in filter(is_watched, _list_mapped_files(pid)):
                 files[target] = Access.UPDATE
                 writers[target] = pid
@@ -289,9 +288,7 @@ def _has_ended(pid: int) -> bool:
 
     The kernel closes all files of a dying process, which can be seconds before it is reaped.
     """
-    with suppress(OSError):
-        return not any(Path(f"/proc/{pid}/fd").iterdir())
-    return True
+    return not list_names(Path(f"/proc/{pid}/fd"))
 
 
 def _read_access(pid: int, descriptor: str) -> Access | None:

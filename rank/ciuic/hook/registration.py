@@ -332,11 +332,13 @@ class Registration:
 
     def _run_monitor(self) -> None:
         """Publish the worker's activity each second, and notice when its main thread has ended."""
+        may_be_debugged = is_attached()
         while not self._monitor_stop.wait(SAMPLE_SECONDS):
             if self._worker is not None and self._sampler is not None:
                 self._sampler.sample()
                 self._report_gpus()
-                self._report_debugger()
+                if may_be_debugged:
+                    self._report_debugger()
             # The main thread still counts as alive while it waits for thread pools at shutdown.
             if getattr(threading, "_SHUTTING_DOWN", False) or not threading.main_thread().is_alive():
                 self._record_end()
@@ -344,7 +346,7 @@ class Registration:
 
     @guarded
     def _report_debugger(self) -> None:
-        is_in_debugger = is_attached() and _is_in_debugger()
+        is_in_debugger = _is_in_debugger()
         if is_in_debugger != self._is_in_debugger:
             self._is_in_debugger = is_in_debugger
             processes.publish(self._directory, is_in_debugger=is_in_debugger)

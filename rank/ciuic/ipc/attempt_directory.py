@@ -117,7 +117,7 @@ class Fact(enum.Enum):
     def read(self, directory: Path) -> str:
         """Return the value, or an empty string if none has been recorded."""
         try:
-            return clean_text((directory / self.value).readlink())[:MAX_FACT_CHARACTERS]
+            return clean_text(os.readlink(f"{directory}/{self.value}"))[:MAX_FACT_CHARACTERS]  # noqa: PTH115 - polled
         except OSError:
             return ""
 

@@ -19,6 +19,7 @@ import time
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import lru_cache
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -174,6 +175,9 @@ class Progress:
     """The time that this process has spent in the checkpoint phase, up to its last update."""
 
 
+_DEFAULTS = Progress(attempt=0)
+
+
 def _replace(progress: Progress, **changes: Any) -> Progress:
     """Copy a record without its constructor, which would take most of the time of a report."""
     updated = object.__new__(Progress)
@@ -195,14 +199,14 @@ class ProgressWriter:
         self._directory = path.parent
         self._has_stepped = False
         self.has_explicit_steps = False
-        self._write(self._current)
+        self._write()
 
     @property
     def current(self) -> Progress:
         return self._current
 
     def enter(self, phase: Phase) -> None:
-        self._write(_replace(self._current, phase=phase))
+        self._write(phase=phase)
 
     @contextmanager
     def within(self, phase: Phase, *, is_typical: bool = True) -> Iterator[None]:
@@ -213,22 +217,22 @@ class ProgressWriter:
         """
         before = self._current.phase
         since_seconds = self._interval_start_seconds
-        self._write(_replace(self._current, phase=phase), record_duration=False)
+        self._write(phase=phase, record_duration=False)
         paused_seconds = self._interval_start_seconds = self._current.updated_at_seconds
         try:
             yield
         finally:
-            self._write(_replace(self._current, phase=before), record_duration=is_typical)
+            self._write(phase=before, record_duration=is_typical)
             self._interval_start_seconds -= paused_seconds - since_seconds
 
     def restored(self, step: int) -> None:
-        self._write(_replace(self._current, step=step, first_step=step, micro_step=0))
+        self._write(step=step, first_step=step, micro_step=0)
 
     def set_epoch(self, *, records: int, steps: int) -> None:
-        self._write(_replace(self._current, epoch_records=records, epoch_steps=steps))
+        self._write(epoch_records=records, epoch_steps=steps)
 
     def set_total_steps(self, steps: int) -> None:
-        self._write(_replace(self._current, total_steps=steps))
+        self._write(total_steps=steps)
 
     def set_source(self, source: Source) -> None:
         """Set the origin of the following step numbers. It is published with the next update."""
@@ -237,7 +241,7 @@ class ProgressWriter:
             self._current = _replace(self._current, source=source)
 
     def micro_step(self, completed: int) -> None:
-        self._write(_replace(self._current, micro_step=completed))
+        self._write(micro_step=completed)
 
     def step(
         self,
@@ -251,13 +255,13 @@ class ProgressWriter:
         if not self._has_stepped and completed > self._current.first_step:
             self._has_stepped = True
             Fact.FIRST_STEP.record(self._directory)
-        updated = _replace(self._current, step=completed, micro_step=0, skipped_steps=skipped_steps)
+        changes: dict[str, Any] = {"step": completed, "micro_step": 0, "skipped_steps": skipped_steps}
         if loss is not None or tokens_per_second is not None:
-            updated = _replace(updated, metrics_step=completed, loss=loss, tokens_per_second=tokens_per_second)
-        self._write(updated)
+            changes.update(metrics_step=completed, loss=loss, tokens_per_second=tokens_per_second)
+        self._write(**changes)
 
     def eval_loss(self, loss: float) -> None:
-        self._write(_replace(self._current, eval_loss=loss))
+        self._write(eval_loss=loss)
 
     def set_optimizer_metrics(self, learning_rate: float | None, gradient_norm: float | None = None) -> None:
         """Set the metrics that are not None. This is not progress, so they are only published with the next update."""
@@ -308,13 +312,14 @@ class ProgressWriter:
             self._longest_interval_seconds = 0.0
         phase_durations.add(self._map, _DURATIONS_OFFSET_BYTES, _PHASES.index(before.phase), seconds)
 
-    def _write(self, progress: Progress, *, record_duration: bool = True) -> None:
+    def _write(self, *, record_duration: bool = True, **changes: Any) -> None:
         before = self._current
         now = time.monotonic()
         save_microseconds = before.save_microseconds
         if before.phase is Phase.CHECKPOINT and before.updated_at_seconds:
             save_microseconds += round(1e6 * (now - before.updated_at_seconds))
-        self._current = progress = _replace(progress, updated_at_seconds=now, save_microseconds=save_microseconds)
+        changes.update(updated_at_seconds=now, save_microseconds=save_microseconds)
+        self._current = progress = _replace(before, **changes)
         if record_duration:
             self._record_duration(before, progress)
         self._sequence += 1
@@ -365,20 +370,17 @@ def _map(path: Path, *, writable: bool) -> mmap.mmap:
 
 
 def _pack_progress(progress: Progress) -> bytes:
-    floats = map(_pack_optional, _get_floats(progress))
+    floats = [_ABSENT if value is None else value for value in _get_floats(progress)]
     return _BODY.pack(_PHASES.index(progress.phase), progress.source, *_get_integers(progress), *floats)
 
 
+@lru_cache  # Several threads of the agent poll each record, mostly more often than it changes.
 def _unpack_progress(body: bytes) -> Progress:
     values = iter(_BODY.unpack(body))
     fields: dict[str, Any] = {"phase": _PHASES[next(values)], "source": Source(next(values))}
     fields.update(zip(_INTEGERS, values))
     fields.update((name, value) for name, value in zip(_FLOATS, values) if struct.pack("<d", value) != _ABSENT_BYTES)
-    return Progress(**fields)
-
-
-def _pack_optional(value: float | None) -> float:
-    return _ABSENT if value is None else value
+    return _replace(_DEFAULTS, **fields)
 
 
 _ABSENT_BYTES = struct.pack("<Q", 0x7FF8_C1C1_C1C1_C1C1)

@@ -7,6 +7,7 @@ progress file of its own.
 from __future__ import annotations
 
 import enum
+from functools import lru_cache
 from pathlib import Path
 
 from ciuic.protocol.lazy_dataclasses import dataclass
@@ -44,6 +45,7 @@ class RayProcess:
     """The rank in that group."""
 
 
+@lru_cache  # The agent looks for it several times per second.
 def get_directory(attempt_dir: Path) -> Path:
     """Return the directory of the progress files. It exists once the job's Ray cluster has a node in this pod."""
     return attempt_dir / "ray-processes"

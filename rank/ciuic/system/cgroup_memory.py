@@ -5,9 +5,12 @@ from __future__ import annotations
 import os
 import re
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 
 from ciuic.protocol.units import format_bytes
+
+from .procfs import read_kernel_file
 
 ROOT = Path("/sys/fs/cgroup")
 UNLIMITED_BYTES = 1 << 60
@@ -35,45 +38,49 @@ def find_own_cgroup(root: Path = ROOT, groups: Path = Path("/proc/self/cgroup"))
 
     On cgroup v2, a privileged container sees the node's whole hierarchy.
     """
-    path = next((line[3:] for line in _read(groups).splitlines() if line.startswith("0::")), "/")
-    directory = root / path.strip("/")
-    return directory if (directory / "memory.events").exists() else root
+    directory = _locate_cgroup(root, _read(str(groups)))
+    return directory if directory == root or (directory / "memory.events").exists() else root
+
+
+@lru_cache(1)  # The agent samples the memory several times per second.
+def _locate_cgroup(root: Path, groups: str) -> Path:
+    path = next((line[3:] for line in groups.splitlines() if line.startswith("0::")), "/")
+    return root / path.strip("/")
 
 
 def read_memory_stats(root: Path = ROOT) -> MemoryStats:
     """Read the container's memory statistics. Returns default values if no cgroup can be read."""
-    root = find_own_cgroup(root)
-    event_counts = _read_counters(root / "memory.events")
-    if "oom_kill" in event_counts:  # cgroup v2
+    group = str(find_own_cgroup(root))
+    if "oom_kill " in (events := _read(f"{group}/memory.events")):  # cgroup v2
         return MemoryStats(
-            kills=event_counts["oom_kill"],
-            limit_bytes=_read_limit_bytes(root / "memory.max"),
-            used_bytes=_read_used_bytes(root / "memory.current"),
-            peak_bytes=int(_read(root / "memory.peak").strip() or 0),
-            stalled=_parse_pressure(_read(root / "memory.pressure")),
+            kills=_find_counter(events, "oom_kill"),
+            limit_bytes=_read_limit_bytes(f"{group}/memory.max"),
+            used_bytes=_read_used_bytes(group, "memory.current", cache_counter="file"),
+            peak_bytes=int(_read(f"{group}/memory.peak").strip() or 0),
+            stalled=_parse_pressure(_read(f"{group}/memory.pressure")),
         )
-    event_counts = _read_counters(root / "memory/memory.oom_control")
-    if "oom_kill" in event_counts:  # cgroup v1
+    if "oom_kill " in (events := _read(f"{group}/memory/memory.oom_control")):  # cgroup v1
         return MemoryStats(
-            kills=event_counts["oom_kill"],
-            limit_bytes=_read_limit_bytes(root / "memory/memory.limit_in_bytes"),
-            used_bytes=_read_used_bytes(root / "memory/memory.usage_in_bytes"),
+            kills=_find_counter(events, "oom_kill"),
+            limit_bytes=_read_limit_bytes(f"{group}/memory/memory.limit_in_bytes"),
+            used_bytes=_read_used_bytes(f"{group}/memory", "memory.usage_in_bytes", cache_counter="cache"),
         )
     return MemoryStats()
 
 
-def _read_limit_bytes(file: Path) -> int | None:
+def _read_limit_bytes(file: str) -> int | None:
     text = _read(file).strip()
     if text.isdecimal() and int(text) < UNLIMITED_BYTES:
         return int(text)
     return None
 
 
-def _read_used_bytes(file: Path) -> int:
+def _read_used_bytes(group: str, name: str, *, cache_counter: str) -> int:
     """Return the usage in a file, without the memory that the kernel can reclaim."""
-    parts = _read_counters(file.with_name("memory.stat"))
-    page_cache_bytes = parts.get("file", parts.get("cache", 0)) - parts.get("shmem", 0)
-    return max(0, int(_read(file).strip() or 0) - page_cache_bytes - parts.get("slab_reclaimable", 0))
+    parts = _read(f"{group}/memory.stat")
+    page_cache_bytes = _find_counter(parts, cache_counter) - _find_counter(parts, "shmem")
+    total_bytes = int(_read(f"{group}/{name}").strip() or 0)
+    return max(0, total_bytes - page_cache_bytes - _find_counter(parts, "slab_reclaimable"))
 
 
 def measure_capacity_bytes(pod_limit_bytes: int) -> int:
@@ -121,14 +128,11 @@ def _parse_pressure(pressure: str) -> float:
     return float(match[1]) / 100 if match else 0.0
 
 
-def _read_counters(path: Path) -> dict[str, int]:
-    """Parse a cgroup file that has a name and an integer on each line."""
-    pairs = (line.split() for line in _read(path).splitlines())
-    return {pair[0]: int(pair[1]) for pair in pairs if len(pair) == 2 and pair[1].isdecimal()}
+def _find_counter(text: str, name: str) -> int:
+    """Return a counter of a cgroup file that has a name and an integer on each line, or 0 if it is missing."""
+    value = f"\n{text}".partition(f"\n{name} ")[2].partition("\n")[0]
+    return int(value) if value.isdecimal() else 0
 
 
-def _read(path: Path) -> str:
-    try:
-        return path.read_text()
-    except OSError:
-        return ""
+def _read(path: str) -> str:
+    return read_kernel_file(path).decode(errors="replace")

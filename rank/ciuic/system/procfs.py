@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 MAX_SCANS = 5
+_READ_BYTES = 16 * 1024
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
@@ -40,8 +41,20 @@ class Stat(NamedTuple):
 
 def read_file(pid: int, name: str) -> bytes:
     """Return the content of /proc/PID/NAME, which is empty if it cannot be read."""
+    return read_kernel_file(f"/proc/{pid}/{name}")
+
+
+def read_kernel_file(path: str) -> bytes:
+    """Return the content of a file in /proc or /sys, which is empty if it cannot be read.
+
+    These files are polled, and a `Path` and a file object would cost more than the kernel's work.
+    """
     try:
-        return Path(f"/proc/{pid}/{name}").read_bytes()
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            return b"".join(iter(lambda: os.read(descriptor, _READ_BYTES), b""))
+        finally:
+            os.close(descriptor)
     except OSError:
         return b""
 
@@ -55,7 +68,7 @@ def read_fields(pid: int, name: str) -> dict[str, str]:
 def read_link(pid: int, name: str) -> str | None:
     """Return the target of a link such as `exe` or `fd/0`."""
     try:
-        return str(Path(f"/proc/{pid}/{name}").readlink())
+        return os.readlink(f"/proc/{pid}/{name}")  # noqa: PTH115 - called for each descriptor
     except OSError:
         return None
 

@@ -349,7 +349,7 @@ class StateTracker:
     def _find_frozen(self, optimizer: Any) -> set[int]:
         if optimizer in self._models:
             return set()  # The layout covers them, because only an engine's trainable weights are listed.
-        weights = (tensor for group in optimizer.param_groups for tensor in group["params"])
+        weights = [tensor for group in optimizer.param_groups for tensor in group["params"]]
         return {index for index, tensor in enumerate(weights) if not tensor.requires_grad}
 
     def _read_schedule(self, optimizer: Any) -> tuple[int, str]:

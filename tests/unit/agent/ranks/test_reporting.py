@@ -46,5 +46,5 @@ def test_every_field_of_a_progress_record_is_stored(tmp_path: Path) -> None:
     others = {"phase": Phase.EVAL, "source": Source.COUNTED, "eval_loss": None}
     create(tmp_path / "record")
     writer = ProgressWriter(tmp_path / "record", 1)
-    writer._write(Progress(**numbers | others))
+    writer._write(**numbers | others)
     assert ProgressReader(tmp_path / "record").read() == writer.current
