@@ -39,7 +39,8 @@ SIZE_CLASSES = (32 * 1024, 512 * 1024)
 class _File(NamedTuple):
     """One version of a file."""
 
-    path: Path
+    path: str
+    """A `Path` would take most of the time of an update with many unchanged files."""
     version: FileVersion
     step: int
     """Tells two saves apart on a file system with coarse times."""
@@ -63,6 +64,9 @@ class _Stored(NamedTuple):
         return sum(extent.size_bytes for extent in self.extents)
 
 
+_NOTHING = _Stored()
+
+
 class ChunkWriter:
     """Uploads the successive parts of one pod. The upload thread calls all methods."""
 
@@ -74,16 +78,16 @@ class ChunkWriter:
         """What earlier parts have stored of each file, which is all of it or its first bytes."""
         self._pieces: dict[_Piece, _Stored] = {}
         """What has been uploaded of the rest since the last stored part."""
-        self._previous: dict[Path, FileEntry] = {}
+        self._previous: dict[str, FileEntry] = {}
         """The files of the last stored part."""
-        self._long_logs: set[Path] = set()
+        self._long_logs: set[str] = set()
         """The files of which the writer may have kept blocks without reading them again."""
         self.changed: list[str] = []
         """The files that the last upload has left out or at an older version, because they changed while it ran."""
 
     def continue_from(self, root: str, files: dict[str, FileEntry]) -> None:
         """Take note of stored files, such as those of the restored checkpoint, and forget all others."""
-        self._previous = {Path(root, name): entry for name, entry in files.items() if entry.extents}
+        self._previous = {_join(root, name): entry for name, entry in files.items() if entry.extents}
         self._pieces = {}
         self._starts = {}
         self._long_logs &= self._previous.keys()
@@ -98,8 +102,8 @@ class ChunkWriter:
 
     def forget(self, paths: Set[str]) -> None:
         """Upload these files again. A write through a memory mapping need not change the time of a file."""
-        self._starts = {file: stored for file, stored in self._starts.items() if str(file.path) not in paths}
-        self._pieces = {piece: stored for piece, stored in self._pieces.items() if str(piece.file.path) not in paths}
+        self._starts = {file: stored for file, stored in self._starts.items() if file.path not in paths}
+        self._pieces = {piece: stored for piece, stored in self._pieces.items() if piece.file.path not in paths}
 
     def upload(
         self, local: LocalPart, is_needed: Callable[[], bool], postponed: Set[str] = frozenset()
@@ -113,9 +117,9 @@ class ChunkWriter:
         part = local.part
         self._forget_deleted_chunks()
         missing = []
-        for name, entry in part.files.items():
+        identified = {name: _identify(_join(part.root, name), entry) for name, entry in part.files.items()}
+        for name, file in identified.items():
             if name not in postponed:
-                file = _identify(Path(part.root, name), entry)
                 self._find_start(local, name, file, is_needed)
                 missing += [(name, piece) for piece in self._split(file) if piece not in self._pieces]
         # The script may overwrite the save at any time, so it goes first.
@@ -128,15 +132,16 @@ class ChunkWriter:
         files = {}
         self.changed = []
         for name, entry in part.files.items():
-            path = Path(part.root, name)
-            stored = self._locate(path, entry)
-            may_be_state = entry.role.is_saved and not part.name and path.exists()
-            if stored is None and (entry.role is FileRole.SAVE or may_be_state):
+            file = identified[name]
+            stored = self._locate(file, entry)
+            if stored is None and entry.role is FileRole.SAVE:
                 raise FileChangedError(name)
-            if stored is None and path.exists():
+            if stored is None and Path(file.path).exists():
+                if entry.role.is_saved and not part.name:  # It may hold the state.
+                    raise FileChangedError(name)
                 self.changed.append(name)
-                if path in self._previous:
-                    stored = self._locate(path, replace(self._previous[path], role=entry.role))
+                if (previous := self._previous.get(file.path)) is not None:
+                    stored = self._locate(_identify(file.path, previous), replace(previous, role=entry.role))
             if stored is not None:
                 files[name] = stored
         self.continue_from(part.root, files)
@@ -165,7 +170,7 @@ class ChunkWriter:
         is_check_due = local.part.is_final and file.path in self._long_logs
         if previous is None or (file in self._starts and not is_check_due) or entry.role.is_saved:
             return
-        stored = self._starts.get(_identify(file.path, previous), _Stored())
+        stored = self._starts.get(_identify(file.path, previous), _NOTHING)
         if not MIN_KEPT_BYTES <= stored.size_bytes <= file.version.size_bytes:
             return
         with suppress(FileChangedError):  # The upload will notice that too.
@@ -180,14 +185,14 @@ class ChunkWriter:
 
     def _split(self, file: _File) -> list[_Piece]:
         """Return the pieces that follow the stored start of a file."""
-        start = self._starts.get(file, _Stored()).size_bytes
-        rest = range(start, file.version.size_bytes)
+        rest = range(self._starts.get(file, _NOTHING).size_bytes, file.version.size_bytes)
+        if not rest:
+            return []
         return [_Piece(file, rest[span.start : span.stop]) for span in list_blocks(len(rest), CHUNK_BYTES)]
 
-    def _locate(self, path: Path, entry: FileEntry) -> FileEntry | None:
+    def _locate(self, file: _File, entry: FileEntry) -> FileEntry | None:
         """Return an entry with its places, or None unless all of its pieces are stored with the expected checksums."""
-        file = _identify(path, entry)
-        extents, crc32s = self._starts.get(file, _Stored())
+        extents, crc32s = self._starts.get(file, _NOTHING)
         for piece in self._split(file):
             stored = self._pieces.get(piece)
             if stored is None:
@@ -235,7 +240,11 @@ class ChunkWriter:
             self._pieces.update(packed)
 
 
-def _identify(path: Path, entry: FileEntry) -> _File:
+def _join(root: str, name: str) -> str:
+    return name if name.startswith("/") else f"{root.rstrip('/')}/{name}"
+
+
+def _identify(path: str, entry: FileEntry) -> _File:
     return _File(path, entry.version, entry.step)
 
 

@@ -276,6 +276,11 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         sizes = (entry.version.size_bytes for entry in self.files.values())
         return list(itertools.accumulate(sizes, initial=index_bytes))
 
+    def count_saved_bytes(self) -> int:
+        """Return the space that one save needs on the volume. The pods that share it have about equal parts."""
+        sizes = (entry.version.size_bytes for entry in self.files.values() if entry.role is FileRole.SAVE)
+        return len(self.slots) * sum(sizes)
+
     def list_chunks(self) -> dict[str, int]:
         """Return the smallest size in bytes that each chunk of a stored part must have."""
         sizes: dict[str, int] = {}
@@ -355,6 +360,10 @@ class LocalPart:
     @cached_property
     def shard(self) -> ShardObject:
         return self.part.build_shard(self.slot)
+
+    @cached_property
+    def saved_bytes(self) -> int:
+        return self.part.count_saved_bytes()
 
     @cached_property
     def _layout(self) -> tuple[list[str], list[int]]:

@@ -72,8 +72,8 @@ USAGE_SECONDS = 5.0
 """The use of a size limit is added up from the files, at most this often."""
 JOURNAL = "journal.json"
 _FICLONE = 0x40049409
-_TEMPORARY_PREFIXES = (".nfs", ".fuse_hidden")
-"""A file system gives these names to deleted files that are still open."""
+_HIDDEN_PREFIXES = (STATE_PREFIX, ".nfs", ".fuse_hidden")
+"""A file system gives the last two to deleted files that are still open."""
 _CACHE_TAG = "CACHEDIR.TAG"
 _CACHE_SIGNATURE = b"Signature: 8a477f597d28d172789f06886806bc55"
 """See https://bford.info/cachedir/."""
@@ -392,6 +392,9 @@ class Disk:
         pending = [top]
         counts: dict[str, int] = {}
         total = 0
+        omitted = self.skipped
+        if root == self.workspace:  # A checkpoint directory in the workspace is listed on its own.
+            omitted = omitted.union(self._mounts, (path for path, is_whole in self.journal.roots.items() if is_whole))
         while pending:
             parent = pending.pop()
             entries = _list_directory(parent)
@@ -408,27 +411,22 @@ class Disk:
             if parent != root:
                 listing.directories[parent] = read_version_and_mode(parent)[1]
             for entry in entries:
-                if self.is_excluded(root, entry.path) or entry.path in self.skipped:
-                    continue
-                if root == self.workspace and self._is_foreign_to_workspace(entry.path):
+                path = entry.path
+                if path in omitted or self.is_excluded(root, path):
                     continue
                 is_directory = entry.is_dir(follow_symlinks=False)
-                if is_left_out(entry.path, is_directory):
+                if is_left_out(path, is_directory):
                     continue
                 if is_directory:
-                    pending.append(entry.path)
+                    pending.append(path)
                 else:
-                    listing.add_file(entry.path)
+                    listing.add_file(path)
         return listing
-
-    def _is_foreign_to_workspace(self, path: str) -> bool:
-        """A checkpoint directory in the workspace is listed on its own."""
-        return path in self._mounts or self.journal.roots.get(path, False)
 
     def is_excluded(self, root: str, path: str) -> bool:
         """Return whether a path below a root is never stored."""
         parent, _, name = path.rpartition("/")
-        if name.startswith((STATE_PREFIX, *_TEMPORARY_PREFIXES)) or path == SCRATCH_PATH or path in self._caches:
+        if name.startswith(_HIDDEN_PREFIXES) or path == SCRATCH_PATH or path in self._caches:
             return True
         # All uploaded files have the same time, so Python would take old bytecode for that of an edited file.
         if name == "__pycache__" and parent in self._list_input_directories():
@@ -489,7 +487,9 @@ class Disk:
 
     def measure_free_bytes(self, *, is_exact: bool = False) -> int:
         """Return the room on the file system, or within a limit for which the kubelet would evict the pod."""
-        root = next(path for path in (Path(self.base), *Path(self.base).parents) if path.exists())
+        root = Path(self.base)
+        while not root.exists():
+            root = root.parent
         free_bytes = shutil.disk_usage(root).free
         limits = self._config.volume_limits
         mount = max((path for path in limits if root.is_relative_to(path)), key=len, default=None)

@@ -29,7 +29,10 @@ def is_within(path: str, directory: str) -> bool:
 
 
 def is_within_any(path: str, directories: Iterable[str]) -> bool:
-    return any(is_within(path, directory) for directory in directories)
+    for directory in directories:  # noqa: SIM110 - it runs for each file, and mostly without any directory
+        if is_within(path, directory):
+            return True
+    return False
 
 
 def is_top_level(path: str) -> bool:

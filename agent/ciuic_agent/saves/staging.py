@@ -143,7 +143,7 @@ class StagingArea:
             if name in overwritten or size_bytes <= MAX_SMALL_BYTES:
                 copied.append(path)
         copy_bytes = sum(new[path].version.size_bytes for path in copied)
-        if copied and not self._disk.has_room(copy_bytes, _count_saved_bytes(part)):
+        if copied and not self._disk.has_room(copy_bytes, part.count_saved_bytes()):
             logger.info("checkpoint %s is not copied, because the script needs the space", part.checkpoint)
             copied = []
         for path in new.keys() - copied:
@@ -173,7 +173,7 @@ class StagingArea:
 
     def has_room(self, copy_bytes: int) -> bool:
         """Return whether a copy leaves the script enough space for its saves, or for as much as is copied."""
-        save_bytes = _count_saved_bytes(self.parts[max(self.parts)].part) if self.parts else 0
+        save_bytes = self.parts[max(self.parts)].saved_bytes if self.parts else 0
         return self._disk.has_room(copy_bytes, max(save_bytes, copy_bytes))
 
     def add_backup(self, path: str, entry: FileEntry, backup: Path) -> None:
@@ -238,12 +238,12 @@ class StagingArea:
         """Give up links and copies, those of older parts first, while the script's next save would not fit."""
         if not self.parts or not self._held:
             return
-        newest = self.parts[max(self.parts)].part
-        if self._disk.measure_free_bytes() >= _count_saved_bytes(newest):
+        newest = self.parts[max(self.parts)]
+        if self._disk.measure_free_bytes() >= newest.saved_bytes:
             return
         occupying = {key for key, path in self._held.items() if path.exists() and path.stat().st_nlink == 1}
-        for keys in (occupying - _list_keys(newest), occupying):
-            if keys and self._disk.measure_free_bytes(is_exact=True) < _count_saved_bytes(newest):
+        for keys in (occupying - _list_keys(newest.part), occupying):
+            if keys and self._disk.measure_free_bytes(is_exact=True) < newest.saved_bytes:
                 logger.info(
                     "deleting %s links and copies of checkpoints, because the script needs the space", len(keys)
                 )
@@ -278,8 +278,3 @@ def _list_keys(part: CheckpointPart) -> set[str]:
 
 def _list_saved(part: CheckpointPart) -> dict[str, FileEntry]:
     return {name: entry for name, entry in part.files.items() if entry.role is FileRole.SAVE}
-
-
-def _count_saved_bytes(part: CheckpointPart) -> int:
-    """Return the space that one save needs on the volume. The pods that share it have about equal parts."""
-    return len(part.slots) * sum(entry.version.size_bytes for entry in _list_saved(part).values())

@@ -92,6 +92,11 @@ class _File:
     is_in_use: bool = False
 
     @property
+    def is_at_rest(self) -> bool:
+        """Whether a scan has nothing to note about the file, unless it changes or is opened."""
+        return self.is_closed and self.access is None and not self.rewrites
+
+    @property
     def is_volatile(self) -> bool:
         return self.rewrites >= VOLATILE_CHANGES
 
@@ -187,7 +192,8 @@ class Tracker:
         if not scan.has_failed:
             self._alive_at = scan.now
         self._follow_steps(before)
-        for path in self.files.keys() - scan.listing.keys():
+        touched = self.files.keys() - scan.listing.keys()
+        for path in touched:
             del self.files[path]
             if path in self._saved:
                 self._note_change(self._deletion)
@@ -195,6 +201,9 @@ class Tracker:
         for path, version in scan.listing.items():
             file = self.files.get(path)
             last = file.entry.version if file else before.listing.get(path, self._foreign.get(path))
+            if version == last and path not in scan.open_files and (file is None or file.is_at_rest):
+                continue
+            touched.add(path)
             if version != last and path in self.known and self.known[path].version == version:
                 self.adopt(path, version)  # A caching mount shows another pod's file late.
             elif version != last:
@@ -202,6 +211,10 @@ class Tracker:
                 changed.add(path)
             if file is not None and self._follow_access(path, file):
                 changed.add(path)
+        not_plain = touched - self._select_plain(touched)
+        self._changed -= not_plain
+        self._group -= not_plain
+        changed -= not_plain
         changed -= self._replay_skipped_scans(changed)
         self._follow_group(changed, before)
         for path in self._group if scan.reported else ():  # Another pod may have begun the save.
@@ -215,7 +228,7 @@ class Tracker:
         """
         skipped_scans, self._skipped_scans = self._skipped_scans, []
         times = {}
-        for path in self._select_plain(changed) if skipped_scans else ():
+        for path in changed if skipped_scans else ():
             was_listed = self._has_listed_directories and self._declarations.is_in_directory(path)
             if not was_listed and not self._is_declared(path):
                 with suppress(FileNotFoundError):  # A copy may keep the other time of its source.
@@ -334,16 +347,16 @@ class Tracker:
 
     def _follow_group(self, changed: set[str], before: Scan) -> None:
         scan = self.scan
-        changed = self._select_plain(changed)
-        if changed and self._is_group_closed:
+        if self._is_group_closed:
+            if not changed:
+                return
             self._group = set()
             self._step_before = before.lowest_step or 0
-        self._changed = self._select_plain(self._changed | changed)
-        self._group = self._select_plain(self._group | changed)
+        self._changed = self._changed | changed
+        self._group = self._group | changed
         awaited = [self.files[path] for path in self._drop_volatile(self._group) if not self._is_delayed(path)]
         have_settled = all(map(self._has_settled, awaited))
-        if changed or not self._is_group_closed:
-            self._is_group_closed = have_settled and not scan.reported and not changed
+        self._is_group_closed = have_settled and not scan.reported and not changed
         if have_settled:
             self._busy_steps = 0
             self._busy_seconds = 0.0
