@@ -192,7 +192,8 @@ class MainLoop:
         self.pod.is_replaced = False  # Only the pods of the job get directives.
         self.runner.ranks.log.set_rules(directive.log_patterns)
         self._checkpoints.apply_directive(directive, changed=directive != previous)
-        self._wakeup.set()
+        if directive != previous or not directive.idle_limit_seconds:  # A healthy job's repetitions change nothing.
+            self._wakeup.set()
 
     def handle_replacement(self) -> None:
         """Record the operator's statement that the job has begun a later attempt without this pod."""

@@ -195,6 +195,8 @@ def redact_report(report: Report) -> Report:
 
 
 def _redact_field(name: str, value: Any) -> Any:
+    if not value or type(value) in (bool, int, float):  # Most fields of a healthy report are of this kind.
+        return value
     if isinstance(value, msgspec.Struct):
         fields = {field: _redact_field(field, getattr(value, field)) for field in value.__struct_fields__}
         return msgspec.structs.replace(value, **fields)

@@ -4,6 +4,7 @@ agent."""
 import hashlib
 import io
 import json
+import re
 import socket
 import ssl
 from collections.abc import Callable
@@ -33,6 +34,7 @@ WRITE_BYTES = 4 * 1024**2
 """The timeout applies to a whole write, which must succeed on a slow link too."""
 MAX_CALL_BYTES = 128 * 1024**2
 """A call can carry the listing of a whole directory."""
+_SUCCESS = re.compile(rb"HTTP/1\.1 200 .*\r\nContent-Length: (\d{1,12})\r\n", re.DOTALL)
 
 
 def connect(listener: Listener | None) -> HTTPSConnection:
@@ -87,14 +89,22 @@ def request(
 def post(connection: HTTPSConnection, token: str, name: str, body: bytes, timeout_seconds: float) -> bytes:
     """Call a function of the peer's `PodGroup`.
 
-    An error closes the connection, and is raised as StoreUnreachableError.
+    An error closes the connection, and is raised as StoreUnreachableError. Slot 0 calls each pod several times per
+    second, and `http.client` would take most of that time, so this writes and reads the few headers itself.
     """
-    with suppress(OSError, HTTPException):
+    head = f"POST {PATH}/{name} HTTP/1.1\r\nAuthorization: {AUTH_SCHEME} {token}\r\nContent-Length: {len(body)}"
+    with suppress(OSError), connection.sock.makefile("rb") as response:
         connection.sock.settimeout(timeout_seconds)
-        connection.request("POST", f"{PATH}/{name}", body, {"Authorization": f"{AUTH_SCHEME} {token}"})
-        response = connection.getresponse()
-        if response.status == HTTPStatus.OK:
-            return response.read()
+        connection.sock.sendall(f"{head}\r\n\r\n".encode() + body)
+        headers = b""
+        while (line := response.readline(LIMITS.request_bytes - len(headers))).strip():
+            headers += line
+        if line and (match := _SUCCESS.match(headers)):
+            answer: bytes = response.read(int(match[1]))
+            if b"\r\nConnection: close\r\n" in headers:
+                connection.close()
+            if len(answer) == int(match[1]):
+                return answer
     connection.close()
     raise StoreUnreachableError("the peer is not responding")
 
@@ -204,13 +214,13 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(HTTPStatus.NOT_FOUND)
 
     def _send(self, body: bytes | memoryview) -> None:
-        self.send_response(HTTPStatus.OK)
+        self.send_response_only(HTTPStatus.OK)
         self.send_header("Content-Length", str(len(body)))
         if len(self.server.trusted) > MAX_CONNECTIONS // 2:
             self.send_header("Connection", "close")  # Other pods are waiting for their turn.
-        self.end_headers()
         # OpenSSL writes each record of 16 KiB separately. With this option, the kernel sends full packets.
         self.connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, True)
+        self.end_headers()
         for start in range(0, len(body), WRITE_BYTES):
             self.wfile.write(memoryview(body)[start : start + WRITE_BYTES])
         self.connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, False)

@@ -143,7 +143,8 @@ class Coordinator:
     def poll(self) -> bool:
         """Do one round, and return whether all pods that are still needed have answered."""
         before = self.orders
-        answers = self._call_all(lambda slot: self._pods[slot].look(before))
+        # This pod answers at once, so the call to the next one needs no thread.
+        answers = [self._pods[0].look(before), *self._call_all(lambda slot: self._pods[slot].look(before), first=1)]
         self._views = views = [answer or last for answer, last in zip(answers, self._views, strict=True)]
         if silent := [view for view, answer in zip(views, answers, strict=True) if answer is None]:
             return self._continue_without(silent)
@@ -193,10 +194,13 @@ class Coordinator:
         """End the threads after the last round."""
         self._threads.shutdown(wait=False)
 
-    def _call_all(self, call: Callable[[int], Result | None]) -> list[Result | None]:
-        others = [self._threads.submit(call, slot) for slot in range(1, len(self._pods))]
+    def _call_all(self, call: Callable[[int], Result | None], first: int = 0) -> list[Result | None]:
+        slots = range(first, len(self._pods))
+        if len(slots) <= 1:
+            return list(map(call, slots))
+        others = [self._threads.submit(call, slot) for slot in slots[1:]]
         try:
-            return [call(0), *(future.result() for future in others)]
+            return [call(first), *(future.result() for future in others)]
         finally:
             wait(others)  # After an error, the next round must not overtake these calls.
 
