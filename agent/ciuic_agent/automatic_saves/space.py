@@ -82,13 +82,24 @@ class Gauge:
         self._peak_memory_bytes = self._peak_disk_bytes = 0
         self._disk_scanned_at: float | None = None
         self._samples: dict[Medium, tuple[float, Limit]] = {}
+        self._memory_count: tuple[tuple[int, int] | None, int] = None, 0
+        """The use of the memory volume when the saves there were last counted, and their size."""
         # The cgroup of a new container does not show the saves that the previous one has left in memory.
         self._inherited_bytes = self.count_held_bytes(Medium.MEMORY)
         self._has_overflowed = self._inherited_bytes > 0 and not is_restart_ordered  # It may have been an OOM kill.
 
     def count_held_bytes(self, medium: Medium) -> int:
-        """Return the space that automatic saves occupy now."""
-        return count_used_bytes(self._roots[medium])
+        """Return the space that automatic saves occupy now.
+
+        The memory is sampled several times per second, so its files are counted only if the volume's use has changed.
+        """
+        root = self._roots[medium]
+        if medium is Medium.DISK:
+            return count_used_bytes(root)
+        use = _read_volume_use(root)
+        if use is None or use != self._memory_count[0]:
+            self._memory_count = use, count_used_bytes(root)
+        return self._memory_count[1]
 
     def measure(self, medium: Medium) -> Limit:
         """Return the tightest limit of a medium.
@@ -101,15 +112,25 @@ class Gauge:
             self._samples[medium] = now, min(limits, key=lambda limit: limit.room_bytes)
         return self._samples[medium][1]
 
+    def record_peak(self) -> None:
+        """Only record the job's peak, which is much cheaper than `measure`. No save may exist or be able to begin."""
+        self._record_use(cgroup_memory.read_memory_stats(), 0)
+
+    def _record_use(self, stats: cgroup_memory.MemoryStats, held_bytes: int) -> int:
+        """Return the memory that the job uses without the automatic saves, and remember its peak."""
+        used_bytes = max(0, stats.used_bytes - max(0, held_bytes - self._inherited_bytes))
+        self._peak_memory_bytes = max(self._peak_memory_bytes, used_bytes)
+        self._has_overflowed |= stats.kills > self._kills and held_bytes > 0
+        self._kills = stats.kills
+        return used_bytes
+
     def _measure_memory(self) -> list[Limit]:
         held_bytes = self.count_held_bytes(Medium.MEMORY)
         stats = cgroup_memory.read_memory_stats()
         node = psutil.virtual_memory()
         held_bytes = max(held_bytes, self.count_held_bytes(Medium.MEMORY))  # A save may be growing or being deleted.
-        used_bytes = max(0, stats.used_bytes - max(0, held_bytes - self._inherited_bytes))
-        self._peak_memory_bytes = peak_bytes = max(self._peak_memory_bytes, used_bytes)
-        self._has_overflowed |= stats.kills > self._kills and held_bytes > 0
-        self._kills = stats.kills
+        used_bytes = self._record_use(stats, held_bytes)
+        peak_bytes = self._peak_memory_bytes
         node_bytes = max(0, node.total - node.available - held_bytes) + peak_bytes - used_bytes
         limits = [
             Limit(
@@ -173,6 +194,15 @@ class Gauge:
         return Limit(
             name=name, size_bytes=size_bytes, peak_bytes=used_bytes, margin_fraction=margin_fraction, remedy=remedy
         )
+
+
+def _read_volume_use(directory: Path) -> tuple[int, int] | None:
+    """Return the used blocks and inodes of a volume, or None if it does not count them, as a tmpfs without a size."""
+    with suppress(OSError):
+        usage = os.statvfs(directory)
+        use = usage.f_blocks - usage.f_bfree, usage.f_files - usage.f_ffree
+        return use if all(use) else None
+    return None
 
 
 def count_used_bytes(directory: Path) -> int:

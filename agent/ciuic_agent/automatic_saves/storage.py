@@ -19,6 +19,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from ciuic.ipc.files import list_names
 from ciuic.ipc.save_requests import OWN_PREFIX, POOL_DIR
 from ciuic.protocol.records import CheckpointId, Finding
 from ciuic.protocol.units import format_bytes
@@ -92,6 +93,10 @@ class AutomaticSaveStorage:
 
     # --- Files ---
 
+    def is_empty(self) -> bool:
+        """Return whether neither medium has any entry, as in a job that makes no automatic saves."""
+        return not any(map(list_names, self._roots.values()))
+
     def is_incoming(self, directory: Path) -> bool:
         return directory.parent in (root / INCOMING_DIR for root in self._roots.values())
 
@@ -162,14 +167,19 @@ class AutomaticSaveStorage:
         while self._leftovers:
             shutil.rmtree(self._leftovers.pop(), ignore_errors=True)
 
+    def record_peak(self) -> None:
+        """Record the job's peak while the storage is empty, and the ranks have no directory for a save."""
+        with self._lock:
+            self._gauge.record_peak()
+
     def yield_to_job(self) -> None:
         """Record the job's peaks, and take the saves out of a medium in which they no longer leave the margin."""
         with self._lock:
             self._gauge.measure(Medium.MEMORY)
-            for name in self._tiers.copy():
-                for medium, root in self._roots.items():
-                    if any(root.glob(f"{name}/*")) and self._count_free_bytes(medium) < 0:
-                        self._evacuate(name, medium)
+            for medium, root in self._roots.items():
+                occupied = [name for name in self._tiers.copy() if list_names(root / name)]
+                while occupied and self._count_free_bytes(medium) < 0:
+                    self._evacuate(occupied.pop(0), medium)
 
     def _evacuate(self, name: str, medium: Medium) -> None:
         other = _get_other(medium)

@@ -98,6 +98,10 @@ class Collector:
 
     def _poll(self, *, has_exited: bool) -> None:
         states = [record.saver for record in read_savers(self._directory)]
+        if not states and not has_exited and self._is_unused():
+            if self._config.save_overhead_fraction:  # A later stage of the script may make automatic saves.
+                self._storage.record_peak()
+            return
         saves = {state.automatic.step: state.automatic for state in states if state.automatic}  # All ranks report each.
         new_steps = sorted(saves.keys() - self._steps)
         is_fetching = self._restore.is_fetching
@@ -117,6 +121,12 @@ class Collector:
             place = self._choose_place(states)
             self._requester.automatic_directory = place if isinstance(place, Path) else None
             self._requester.automatic_obstacle = place if isinstance(place, Finding) else self._error
+
+    def _is_unused(self) -> bool:
+        """Return whether nothing is to be taken, freed or withdrawn, as beside a plain loop."""
+        requester = self._requester
+        has_orders = requester.automatic_directory is not None or requester.automatic_obstacle is not None
+        return not has_orders and not self._has_restored_files and self._storage.is_empty()
 
     def discard_unneeded(self) -> None:
         """Discard the automatic saves whose ID an own save has, and those that a finished loop's stored save has

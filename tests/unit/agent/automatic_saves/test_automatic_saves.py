@@ -2,16 +2,22 @@
 
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import TrainingStage
+from ciuic.ipc.save_requests import Orders
 from ciuic.protocol.records import CheckpointId, Finding
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_memory import MemoryStats
 from ciuic_agent.automatic_saves import space
 from ciuic_agent.automatic_saves.storage import RESTORED_DIR, AutomaticSaveStorage, record_ordered_restart
 from ciuic_agent.host import POD
+from ciuic_agent.saves.processes import Activity
+from ciuic_agent.saves.requested.collector import Collector
+from ciuic_agent.saves.requested.requests import SaveRequester
 from ciuic_api.wire.lineage import Attempt
 from ciuic_api.wire.messages import Directive, RetentionPolicy
 from ciuic_store.manifest import DamagedCheckpointError
@@ -72,6 +78,14 @@ class Pod:
         self.storage.delete(RESTORED_DIR)
         return content
 
+    def poll_beside_plain_loop(self) -> None:
+        """Let the collector poll once while no process has offered automatic saves."""
+        restore = Mock(automatic=None, is_fetching=False, staging=Mock(parts={}))
+        attempt = Mock(restore=restore, watcher=Mock(slot=0, activity=Activity()))
+        config = replace(self.config, save_overhead_fraction=0.02)
+        collector = Collector(config, attempt, self.directory, self.storage, SaveRequester(Orders()), lambda: None)
+        collector._poll(has_exited=False)
+
     def list_media(self) -> set[str]:
         return {path.relative_to(self.directory).parts[0] for path in self.directory.rglob("model.bin")}
 
@@ -125,6 +139,38 @@ def test_saves_give_way_to_a_growing_job(pod: Pod) -> None:
     pod.fill_disk(8000 * KIB)
     pod.storage.yield_to_job()
     assert not pod.list_media()
+
+
+def test_peak_of_a_plain_loop_counts_for_a_later_stage(pod: Pod) -> None:
+    pod.job_bytes = 5100 * KIB
+    pod.poll_beside_plain_loop()
+    pod.job_bytes = KIB
+    assert pod.choose(1000 * KIB) == "disk"
+
+
+def test_saves_of_an_earlier_stage_give_way_to_a_plain_loop(pod: Pod) -> None:
+    pod.choose(1000 * KIB)
+    pod.save(1)
+    pod.job_bytes = 8500 * KIB
+    pod.poll_beside_plain_loop()
+    assert pod.list_media() == {"disk"}
+
+
+@pytest.mark.parametrize("counts_use", [False, True])
+def test_saves_in_memory_are_counted_again_unless_their_volume_shows_no_change(
+    pod: Pod, monkeypatch: pytest.MonkeyPatch, counts_use: bool
+) -> None:
+    usage = Mock(f_blocks=100, f_bfree=90 if counts_use else 100, f_files=100, f_ffree=90)
+    monkeypatch.setattr(os, "statvfs", lambda _: usage)
+    monkeypatch.setattr(cgroup_memory, "read_memory_stats", MemoryStats)
+    monkeypatch.setattr(space, "count_used_bytes", Mock(side_effect=[1, 2, 3, 4]))
+    gauge = space.Gauge(pod.config, dict.fromkeys(space.Medium, pod.directory), is_restart_ordered=True)
+    counts = [gauge.count_held_bytes(space.Medium.MEMORY)]
+    usage.f_bfree -= counts_use
+    counts.append(gauge.count_held_bytes(space.Medium.MEMORY))
+    usage.f_ffree += 1  # A deleted file keeps its blocks while a rank maps it.
+    counts.append(gauge.count_held_bytes(space.Medium.MEMORY))
+    assert counts == ([1, 2, 3] if counts_use else [2, 3, 4])
 
 
 def test_memory_is_not_used_again_after_an_oom_kill(pod: Pod) -> None:
