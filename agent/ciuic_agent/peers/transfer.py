@@ -4,7 +4,6 @@ agent."""
 import hashlib
 import io
 import json
-import re
 import socket
 import ssl
 from collections.abc import Callable
@@ -34,7 +33,6 @@ WRITE_BYTES = 4 * 1024**2
 """The timeout applies to a whole write, which must succeed on a slow link too."""
 MAX_CALL_BYTES = 128 * 1024**2
 """A call can carry the listing of a whole directory."""
-_SUCCESS = re.compile(rb"HTTP/1\.1 200 .*\r\nContent-Length: (\d{1,12})\r\n", re.DOTALL)
 
 
 def connect(listener: Listener | None) -> HTTPSConnection:
@@ -89,22 +87,14 @@ def request(
 def post(connection: HTTPSConnection, token: str, name: str, body: bytes, timeout_seconds: float) -> bytes:
     """Call a function of the peer's `PodGroup`.
 
-    An error closes the connection, and is raised as StoreUnreachableError. Slot 0 calls each pod several times per
-    second, and `http.client` would take most of that time, so this writes and reads the few headers itself.
+    An error closes the connection, and is raised as StoreUnreachableError.
     """
-    head = f"POST {PATH}/{name} HTTP/1.1\r\nAuthorization: {AUTH_SCHEME} {token}\r\nContent-Length: {len(body)}"
-    with suppress(OSError), connection.sock.makefile("rb") as response:
+    with suppress(OSError, HTTPException):
         connection.sock.settimeout(timeout_seconds)
-        connection.sock.sendall(f"{head}\r\n\r\n".encode() + body)
-        headers = b""
-        while (line := response.readline(LIMITS.request_bytes - len(headers))).strip():
-            headers += line
-        if line and (match := _SUCCESS.match(headers)):
-            answer: bytes = response.read(int(match[1]))
-            if b"\r\nConnection: close\r\n" in headers:
-                connection.close()
-            if len(answer) == int(match[1]):
-                return answer
+        connection.request("POST", f"{PATH}/{name}", body, {"Authorization": f"{AUTH_SCHEME} {token}"})
+        response = connection.getresponse()
+        if response.status == HTTPStatus.OK:
+            return response.read()
     connection.close()
     raise StoreUnreachableError("the peer is not responding")
 
