@@ -13,6 +13,7 @@ from contextlib import ExitStack
 import pytest
 from playwright.sync_api import expect
 
+from ciuic_api.stored_status import pack_status
 from tests.component.operator import conftest as component
 from tests.dashboard.layout import LONG_NAME, check_widths
 from tests.support.browsers import run_dashboard
@@ -178,6 +179,18 @@ def test_job_that_cannot_start_says_what_it_needs_and_when_it_tries_again(page, 
     job.api.kubectl(*shlex.split(page.locator("#requests .command code").inner_text())[1:])
     check_widths(page, screenshots, "unschedulable")
 
+    # A first backoff would be too short for the page to show it, so the job has released its pods often before.
+    status = job.status()
+    status["internal"]["release"] = {"count": 20, "generation": 1}
+    job.kubectl(
+        "patch",
+        "dsj",
+        LONG_NAME,
+        "--subresource=status",
+        "--type=merge",
+        "-p",
+        json.dumps({"status": pack_status(status)}),
+    )
     job.bind(pod, "node")
     waiting = {"reason": "CreateContainerConfigError", "message": 'secret "hub-token" not found'}
     container = {"name": "trainer", "image": "a", "imageID": "", "ready": False, "restartCount": 0}
@@ -185,6 +198,7 @@ def test_job_that_cannot_start_says_what_it_needs_and_when_it_tries_again(page, 
     job.kubectl("patch", "pod", pod, "--subresource=status", "-p", json.dumps(patch))
     banner = page.locator(".banner.bad")
     expect(banner).to_contain_text(re.compile("tries again at .*At the last try: .*hub-token.*deepseek restart"))
+    assert job.status()["internal"]["release"]["count"] == 21
     check_widths(page, screenshots, "released")
     page.goto(f"{root}jobs/{job.namespace}")
     expect(page.locator(".cause")).to_contain_text("tries again at")
