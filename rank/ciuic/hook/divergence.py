@@ -114,6 +114,10 @@ class DivergenceMonitor:
 
     # --- Weights ---
 
+    def note_automatic_save(self) -> None:
+        """Make a check due. The script's own saves do that through their reports, which an automatic save lacks."""
+        self._due_at_seconds = -math.inf
+
     @guarded
     def check_weights(self, optimizer: Any, step: int, loss_scale: Any = None) -> None:
         """Begin a check if one is due. Call this just before the optimizer's update."""

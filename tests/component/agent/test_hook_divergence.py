@@ -183,3 +183,31 @@ def test_program_above_the_launcher_is_recognized(tmp_path: Path, caller: str, e
     )
     code = "import subprocess, sys; subprocess.run([sys.executable, 'torchrun'])"
     assert HookedAttempt(tmp_path).run(code, name=caller).strip() == expected
+
+
+AUTOMATIC_SAVE = """
+import math, os, torch
+from ciuic.hook import divergence
+from ciuic.hook.requested_saves import save_requests as module
+from ciuic.ipc import save_requests as records
+
+divergence.PAUSE_FACTOR = 1e12
+os.environ[records.MIN_INTERVAL_ENV] = "0"
+# No agent empties the directory, so only the first automatic save is made.
+module._read_orders = lambda: records.Orders(overhead_fraction=0.02, automatic_directory="saves/new")
+module.save_requests.offer(module.Saver("test", list, lambda directory: directory, is_alone=True))
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for step in range(1, 9):
+    (model(torch.ones(2)).sum() * (math.nan if step == 2 else 1)).backward()
+    optimizer.step()
+    module.save_requests.reach_boundary(step)
+"""
+
+
+@pytest.mark.skipif(not HAS_TORCH, reason="needs PyTorch")
+def test_weights_are_checked_after_an_automatic_save(tmp_path: Path) -> None:
+    attempt = HookedAttempt(tmp_path)
+    attempt.run(AUTOMATIC_SAVE, OMP_NUM_THREADS="1")
+    (record,) = (record for record in read_records(attempt.directory) if record.divergence)
+    assert record.divergence.step == record.saver.automatic.step == 3

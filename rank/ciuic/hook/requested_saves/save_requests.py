@@ -43,6 +43,7 @@ from ciuic.protocol.phases import Phase
 from ciuic.protocol.records import CheckpointId, Finding, StopSave
 
 from ..checkpoints import checkpoints
+from ..divergence import divergence
 from ..heartbeats import heartbeats
 from ..launcher_support import count_job_ranks, read_topology
 from ..meetings import Meetings, Tally
@@ -487,6 +488,7 @@ class _Loop:
             self._publish(automatic_error=error_text)
             return False
         self._failed_saves = 0
+        divergence.note_automatic_save()
         save = AutomaticSave(
             step,
             str(directory),
