@@ -1,38 +1,37 @@
-"""Measure the time of a whole run under DeepSeekJob and under torchrun in a JobSet, with and without faults.
+"""Measure what steps, saves and faults cost under DeepSeekJob and under torchrun in a JobSet.
 
-The full form publishes after each of its eight runs, so it continues where it was stopped. Runs from another kind of
-host are dropped. ARGS=--again drops all of them. ARGS=--short checks only the tuned pair on a short schedule, and
-publishes nothing. The logs of all runs go to reports/comparison.
+The full form has a paired run without faults, and a run with faults for each row. It publishes after each of them, so
+it continues where it was stopped. Runs from another kind of host are dropped. ARGS=--again drops all of them.
+ARGS=--short checks only the tuned pair on a short schedule, and publishes nothing. The logs of all runs go to
+reports/comparison.
 """
 
 import argparse
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from datetime import UTC, datetime
+from datetime import datetime
 
-from benchmarks.comparison import report, runner, workload
+from benchmarks.comparison import report, runner, targets, workload
 from benchmarks.comparison.jobset import install_jobset
 from benchmarks.comparison.results import FULL, SHORT, Results, Run, Schedule
-from benchmarks.comparison.rows import PAIRS, TUNED, Pair, Row
+from benchmarks.comparison.rows import PAIRED, PAIRS, TUNED, Pair, Row
 from benchmarks.fault_matrix.__main__ import install
 from tests.support import ROOT, environments, host_load
-from tests.support.benchmark_report import describe_machine, get_commit
+from tests.support.benchmark_report import describe_machine
 from tests.support.cluster.commands import localcluster
 from tests.support.cluster.training_nodes import build_python_image
 
 REPORTS = ROOT / "reports/comparison"
 TRAINING_NODES = ("node2", "node3", "node4")
+MAX_STOLEN_SHARE = 0.1
 
 
-def list_missing_runs(results: Results, pairs: Sequence[Pair]) -> list[tuple[Row, bool]]:
-    """Return each row that is still to be run, and whether with faults."""
-    missing = []
-    for pair in pairs:
-        for has_faults in (False, True):
-            rows = (pair.peer, pair.ours)
-            missing += [(row, has_faults) for row in rows if not results.find_run(row.name, has_faults=has_faults)]
-    return missing
+def list_missing_runs(results: Results, pairs: Sequence[Pair]) -> list[Pair | Row]:
+    """Return what is still to be run. A pair stands for the paired run, and a row for its run with faults."""
+    paired = [] if results.find_run(PAIRED.ours.name, has_faults=False) else [PAIRED]
+    rows = [row for pair in pairs for row in (pair.peer, pair.ours)]
+    return [*paired, *(row for row in rows if not results.find_run(row.name, has_faults=True))]
 
 
 def select_comparable_runs(results: Results, machine: str) -> Results:
@@ -58,22 +57,24 @@ def prepare_cluster() -> Iterator[None]:
         yield
 
 
-def measure(row: Row, schedule: Schedule, *, has_faults: bool) -> Run:
-    name = f"{row.name}-{'with' if has_faults else 'without'}-faults"
+def measure(subject: Pair | Row, schedule: Schedule) -> list[Run]:
+    name = "paired" if isinstance(subject, Pair) else subject.name
     print(f"{datetime.now():%H:%M:%S} {name}", flush=True)
-    commit = get_commit()
-    status = runner.run_job(row, schedule, REPORTS / f"{name}.log", has_faults=has_faults)
-    run = Run(
-        row=row.name,
-        fault_steps=schedule.fault_steps if has_faults else {},
-        date=f"{datetime.now(UTC):%Y-%m-%d}",
-        commit=commit,
-        machine=describe_machine(),
-        status=status,
-        steps=workload.read_steps(),
-    )
-    (REPORTS / f"{name}.json").write_text(run.model_dump_json())
-    return run
+    with host_load.average_stolen_time() as measure_stolen_share:
+        if isinstance(subject, Pair):
+            runs = runner.run_paired(subject, schedule.paired, REPORTS)
+        else:
+            runs = [runner.run_with_faults(subject, schedule, REPORTS)]
+        runs = [run.model_copy(update={"stolen_share": round(measure_stolen_share(), 4)}) for run in runs]
+    (REPORTS / f"{name}.json").write_text(Results(runs=runs).model_dump_json())
+    return runs
+
+
+def describe_stolen_time(run: Run) -> str | None:
+    """Say why a run cannot be recorded, or return None if other virtual machines have left it enough time."""
+    if run.stolen_share <= MAX_STOLEN_SHARE:
+        return None
+    return f"other virtual machines took {run.stolen_share:.0%} of the CPU time (the limit is {MAX_STOLEN_SHARE:.0%})"
 
 
 def main() -> None:
@@ -87,14 +88,16 @@ def main() -> None:
         results = select_comparable_runs(report.read_results(), describe_machine())
     REPORTS.mkdir(parents=True, exist_ok=True)
     with prepare_cluster():
-        for row, has_faults in list_missing_runs(results, pairs):
+        for subject in list_missing_runs(results, pairs):
             host_load.take_disturbance()
-            run = measure(row, schedule, has_faults=has_faults)
-            if load := host_load.take_disturbance():
+            runs = measure(subject, schedule)
+            if load := host_load.take_disturbance() or describe_stolen_time(runs[0]):
                 print(f"This run is not recorded, because {load}. Repeat the command to measure it again.", flush=True)
                 continue
-            results.runs.append(run)
+            results.runs += runs
             if not arguments.short:
                 report.write(results)
     host_load.take_disturbance()  # Each run has been judged by itself.
-    print(report.render_measurements(results, schedule))
+    print(
+        report.render_measurements(results, schedule), targets.judge(report.measure_rows(results, schedule)), sep="\n\n"
+    )

@@ -1,24 +1,97 @@
-"""Measures the costs of each row in the logs of its two runs, and calculates what a long run would lose.
+"""Measures the costs of each row in the logs of steps, and calculates what a long run would lose.
 
-A short run's total depends on where each fault falls between two saves, and on the faults before it. So only the
-pauses and the idle times are measured. A long run pays for every save, and repeats half an interval in a fault.
+A short run's total depends on where each fault falls between two saves, and on the faults before it. So the paired run
+gives the cost of a step and of each kind of save, and a run with faults gives only the idle times. A long run pays for
+every save, and repeats half an interval in a fault.
 """
 
 import math
 import statistics
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import NamedTuple
+from types import MappingProxyType
+from typing import Any, NamedTuple
 
 from benchmarks.comparison.results import MIXED_FAULTS, Fault, Results, Run, Schedule
-from benchmarks.comparison.rows import Pair, Row
-from ciuic.hook.requested_saves.schedule import WARMUP_SAVES, choose_interval_seconds
+from benchmarks.comparison.rows import DEFAULT_SAVE_STEPS, PAIRED, Pair, Row
+from benchmarks.comparison.turns import Kind, Turn
+from ciuic.hook.requested_saves.schedule import OWN_SAVE_GAP, WARMUP_SAVES, choose_interval_seconds
 from ciuic_api.spec.checkpoint import AutomaticSaves
 
 HOUR_SECONDS = 3600
 DAY_SECONDS = 24 * HOUR_SECONDS
-PAUSED_STEP_FACTOR = 1.1
-"""A step that takes longer than the median by this factor has waited for a save."""
-DRIFT_WINDOW_STEPS = 100
+HOST_SPEED_ERROR = 0.02
+"""The host's speed can differ by this share between two runs. No single run shows that, so it enters each error."""
+
+
+class Costs(NamedTuple):
+    """The measured figures of a row. The cost of a save includes all that it adds to the steps after it."""
+
+    slowdown: float
+    """The time that a step without a save takes beyond a bare step, as a fraction of that."""
+    own_save_seconds: float
+    own_interval_seconds: float | None
+    """The time between the script's saves, or None if it is the optimum for each rate of faults."""
+    automatic_save_seconds: float | None
+    idle_seconds: dict[Fault, float]
+    """The time for which each fault has stopped the training."""
+    saves_before_drain: bool
+    pause_seconds: float = 0.0
+    """The part of an automatic save that the hook sees, and from which it chooses the interval."""
+    warmup_seconds: float = 0.0
+    """The time that the first automatic saves after a start take beyond later ones."""
+    errors: Mapping[str, float] = MappingProxyType({})
+    """Two standard errors of each field that is a mean, by its name."""
+
+    def compute_loss(self, fault_interval_seconds: float) -> float:
+        """Return the time that a long run loses, as a fraction of its bare steps, with an even mix of faults."""
+        own_seconds = self.own_interval_seconds or math.sqrt(2 * self.own_save_seconds * fault_interval_seconds)
+        if math.isinf(own_seconds):
+            return self.slowdown  # Without faults, the optimum is not to save.
+        *automatic, _ = gaps = self._split_interval(own_seconds, fault_interval_seconds)
+        saving_seconds = self.own_save_seconds + len(automatic) * (self.automatic_save_seconds or 0.0)
+        # A fault falls into a gap as often as that is long, and repeats half of it.
+        repeated_seconds = dict.fromkeys(MIXED_FAULTS, sum(gap**2 for gap in gaps) / own_seconds / 2)
+        if self.saves_before_drain:
+            repeated_seconds[Fault.DRAIN] = 0
+        fault_seconds = statistics.fmean(self.idle_seconds[fault] + repeated_seconds[fault] for fault in MIXED_FAULTS)
+        if automatic:
+            fault_seconds += self.warmup_seconds
+        return self.slowdown + saving_seconds / own_seconds + fault_seconds / fault_interval_seconds
+
+    def _split_interval(self, own_seconds: float, fault_interval_seconds: float) -> list[float]:
+        """Return the gaps into which the hook's automatic saves divide the time between two saves of the script."""
+        if self.automatic_save_seconds is None:
+            return [own_seconds]
+        budget = AutomaticSaves().overhead_percent / 100
+        chosen_seconds = choose_interval_seconds(self.pause_seconds, fault_interval_seconds, budget)
+        count = max(0, math.floor(own_seconds / chosen_seconds - OWN_SAVE_GAP))
+        return [chosen_seconds] * count + [own_seconds - count * chosen_seconds]
+
+    def compute_error(self, fault_interval_seconds: float) -> float:
+        """Return the error of `compute_loss`, from the independent errors of the means and of the host's speed."""
+        loss = self.compute_loss(fault_interval_seconds)
+        shifted = [self._replace(**{name: getattr(self, name) + error}) for name, error in self.errors.items()]
+        shifts = [costs.compute_loss(fault_interval_seconds) - loss for costs in shifted]
+        return math.hypot(HOST_SPEED_ERROR * loss, *shifts)
+
+
+class PairedJob:
+    """The durations of one job's steps in the paired run. Each step after the first counts, in exactly one turn."""
+
+    def __init__(self, run: Run, turns: Sequence[Turn]) -> None:
+        seconds = {step.number: step.seconds - before.seconds for before, step in pairwise(run.steps)}
+        self._turns = [(turn.kind, [seconds[number] for number in turn.steps if number > 1]) for turn in turns]
+        self.quiet_seconds = [statistics.fmean(durations) for durations in self._select(Kind.QUIET)]
+        """The mean step of each quiet turn."""
+
+    def list_delays(self, kind: Kind) -> list[list[float]]:
+        """Return for each save what the steps of its turn take beyond those of the quiet turns before and after it."""
+        rounds = zip(self._select(kind), pairwise(self.quiet_seconds), strict=True)
+        return [[seconds - statistics.fmean(quiet) for seconds in durations] for durations, quiet in rounds]
+
+    def _select(self, kind: Kind) -> list[list[float]]:
+        return [durations for found, durations in self._turns if found is kind]
 
 
 class Gap(NamedTuple):
@@ -29,104 +102,55 @@ class Gap(NamedTuple):
     to_step: int
 
 
-class Costs(NamedTuple):
-    """The measured figures of a row."""
-
-    slowdown: float
-    """The time that a step without a save takes beyond a bare step, as a fraction of that."""
-    own_save_seconds: float
-    own_interval_seconds: float | None
-    """The time between the script's saves, or None if it is tuned for each rate of faults."""
-    automatic_save_seconds: float | None
-    idle_seconds: dict[Fault, float]
-    """The time for which each fault has stopped the training."""
-    saves_before_drain: bool
-    warmup_seconds: float = 0.0
-    """The time that the first automatic saves after a restart take beyond later ones."""
-
-    def compute_loss(self, fault_interval_seconds: float) -> float:
-        """Return the time that a long run loses, as a fraction of its bare steps, with an even mix of faults."""
-        interval_seconds = self.own_interval_seconds or math.sqrt(2 * self.own_save_seconds * fault_interval_seconds)
-        loss = self.slowdown + self.own_save_seconds / interval_seconds
-        if self.automatic_save_seconds is not None:
-            budget = AutomaticSaves().overhead_percent / 100
-            chosen_seconds = choose_interval_seconds(self.automatic_save_seconds, fault_interval_seconds, budget)
-            interval_seconds = min(interval_seconds, chosen_seconds)
-            loss += self.automatic_save_seconds / chosen_seconds
-        repeated_seconds = dict.fromkeys(MIXED_FAULTS, interval_seconds / 2)
-        if self.saves_before_drain:
-            repeated_seconds[Fault.DRAIN] = 0
-        fault_seconds = statistics.fmean(self.idle_seconds[fault] + repeated_seconds[fault] for fault in MIXED_FAULTS)
-        return loss + (fault_seconds + self.warmup_seconds) / fault_interval_seconds
-
-
-def list_step_seconds(results: Results, row: Row) -> list[float]:
-    """Return the times of the steps in a row's runs that have waited for neither a save nor a fault."""
-    runs = [run for run in results.runs if run.row == row.name]
-    durations = [step.seconds - before.seconds for run in runs for before, step in pairwise(run.steps)]
-    limit_seconds = PAUSED_STEP_FACTOR * statistics.median(durations)
-    return [seconds for seconds in durations if seconds <= limit_seconds]
-
-
-def measure_drift(results: Results, row: Row) -> float:
-    """Return how much a row's speed varies by itself, as a fraction. The host can explain a smaller slowdown."""
-    durations = list_step_seconds(results, row)
-    starts = range(0, len(durations) - DRIFT_WINDOW_STEPS + 1, DRIFT_WINDOW_STEPS)
-    means = [statistics.fmean(durations[start : start + DRIFT_WINDOW_STEPS]) for start in starts]
-    return max(means) / min(means) - 1
-
-
-def measure_own_save_seconds(runs: list[Run], save_steps: int, step_seconds: float) -> float:
-    return statistics.fmean(
-        step.seconds - before.seconds - step_seconds
-        for run in runs
-        for before, step in pairwise(run.steps)
-        if before.number % save_steps == 0
-    )
-
-
-def sort_gaps(run: Run) -> dict[Fault, list[Gap]]:
-    """Return the gaps from each fault to the next one, longest first. The first one is the fault's own stop."""
+def find_stops(run: Run) -> dict[Fault, Gap]:
+    """Return the longest gap from each fault to the next one."""
     gaps: dict[Fault, list[Gap]] = {fault: [] for fault in run.fault_steps}
     furthest = 0
     for before, step in pairwise(run.steps):
         furthest = max(furthest, before.number)
         if injected := [fault for fault, number in run.fault_steps.items() if number <= furthest]:
             gaps[injected[-1]].append(Gap(step.seconds - before.seconds, before.number, step.number))
-    return {fault: sorted(found, reverse=True) for fault, found in gaps.items()}
-
-
-def measure_warmup_seconds(gaps: list[Gap], save_steps: int, saving_step_seconds: float) -> float:
-    """Return what the longest pauses after a fault's stop add to steps with a usual automatic save."""
-    automatic = [gap for gap in gaps[1:] if gap.from_step % save_steps]
-    return sum(max(0.0, gap.seconds - saving_step_seconds) for gap in automatic[:WARMUP_SAVES])
+    return {fault: max(found) for fault, found in gaps.items()}
 
 
 def measure_costs(results: Results, pair: Pair, row: Row, schedule: Schedule) -> Costs | None:
     """Return the costs of one row of a pair, or None if a run that they need is missing."""
-    control = results.find_run(pair.peer.name, has_faults=False)
-    healthy = results.find_run(row.name, has_faults=False)
+    bare_run = results.find_run(PAIRED.peer.name, has_faults=False)
+    our_run = results.find_run(PAIRED.ours.name, has_faults=False)
     faulty = results.find_run(row.name, has_faults=True)
-    if control is None or healthy is None or faulty is None:
+    if bare_run is None or our_run is None or faulty is None:
         return None
-    bare_seconds = statistics.fmean(list_step_seconds(results, pair.peer))
-    step_seconds = statistics.fmean(list_step_seconds(results, row))
-    save_steps = schedule.frequent_save_steps if row.tunes_its_interval else schedule.rare_save_steps
-    gaps = sort_gaps(faulty)
-    drain = gaps[Fault.DRAIN][0]
-    automatic_seconds = None
-    warmup_seconds = 0.0
-    if faulty.status:  # The run without faults may end before the warmup does, and then has no cost.
-        automatic_seconds = faulty.status["automaticSaves"]["costMilliseconds"] / 1000
-        warmup_seconds = statistics.fmean(
-            measure_warmup_seconds(gaps[fault], save_steps, step_seconds + automatic_seconds) for fault in MIXED_FAULTS
-        )
-    return Costs(
-        slowdown=step_seconds / bare_seconds - 1,
-        own_save_seconds=measure_own_save_seconds([healthy, faulty], save_steps, step_seconds),
-        own_interval_seconds=None if row.tunes_its_interval else save_steps * bare_seconds,
-        automatic_save_seconds=automatic_seconds,
-        idle_seconds={fault: found[0].seconds - step_seconds for fault, found in gaps.items()},
-        saves_before_drain=drain.to_step > drain.from_step,
-        warmup_seconds=warmup_seconds,
+    bare = PairedJob(bare_run, schedule.paired.list_turns(is_bare=True))
+    step_seconds = statistics.fmean(bare.quiet_seconds)
+    own_interval_seconds: float | None = DEFAULT_SAVE_STEPS * step_seconds
+    if row.tunes_its_interval:
+        # Automatic saves make the script's own ones needless, except in a job that loses all of its pods.
+        own_interval_seconds = None if row is pair.peer else HOUR_SECONDS
+    stops = find_stops(faulty)
+    costs = Costs(
+        slowdown=0.0,
+        own_save_seconds=0.0,
+        own_interval_seconds=own_interval_seconds,
+        automatic_save_seconds=None,
+        idle_seconds={fault: stop.seconds - step_seconds for fault, stop in stops.items()},
+        saves_before_drain=stops[Fault.DRAIN].to_step > stops[Fault.DRAIN].from_step,
     )
+    if row is pair.peer:
+        return _set_means(costs, own_save_seconds=[sum(delays) for delays in bare.list_delays(Kind.BARE_SAVE)])
+    ours = PairedJob(our_run, schedule.paired.list_turns(is_bare=False))
+    automatic = ours.list_delays(Kind.AUTOMATIC_SAVE)
+    first, later = automatic[:WARMUP_SAVES], automatic[WARMUP_SAVES:]
+    return _set_means(
+        costs._replace(warmup_seconds=sum(map(sum, first)) - len(first) * statistics.fmean(map(sum, later))),
+        slowdown=[our / other - 1 for our, other in zip(ours.quiet_seconds, bare.quiet_seconds, strict=True)],
+        own_save_seconds=[sum(delays) for delays in ours.list_delays(Kind.OWN_SAVE)],
+        automatic_save_seconds=[sum(delays) for delays in later],
+        pause_seconds=[max(delays) for delays in later],
+    )
+
+
+def _set_means(costs: Costs, **samples: list[float]) -> Costs:
+    """Set each named field to the mean of its samples, and record its error."""
+    means: dict[str, Any] = {name: statistics.fmean(values) for name, values in samples.items()}
+    errors = {name: 2 * statistics.stdev(values) / math.sqrt(len(values)) for name, values in samples.items()}
+    return costs._replace(**means, errors=errors)

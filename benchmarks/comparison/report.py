@@ -1,27 +1,25 @@
 """Turns the recorded runs into the tables of docs/measurements/comparison.md and the READMEs, and into the chart."""
 
+import math
 import re
-from collections.abc import Callable
 
 from benchmarks import save_pauses
 from benchmarks.comparison import model
 from benchmarks.comparison.chart import render_chart
-from benchmarks.comparison.costs import (
-    DAY_SECONDS,
-    DRIFT_WINDOW_STEPS,
-    HOUR_SECONDS,
-    Costs,
-    measure_costs,
-    measure_drift,
-)
+from benchmarks.comparison.costs import DAY_SECONDS, HOUR_SECONDS, Costs, measure_costs
 from benchmarks.comparison.results import FULL, Fault, Results, Schedule
-from benchmarks.comparison.rows import DEFAULT, PAIRS, TUNED, Pair, Row
+from benchmarks.comparison.rows import DEFAULT, PAIRS, TUNED, Row
 from benchmarks.fault_matrix.report import render_table
 from tests.support import ROOT, benchmark_report
 
 RECORD = ROOT / "docs/measurements/comparison.json"
-RATES = {"A fault per hour": HOUR_SECONDS, "A fault in 6 hours": 6 * HOUR_SECONDS, "A fault per day": DAY_SECONDS}
-CHINESE_HEADER = ("**计算值：** 长时间训练损失的时间", "每小时一次故障", "每 6 小时一次", "每天一次")
+RATES = {
+    "A fault per hour": HOUR_SECONDS,
+    "A fault in 6 hours": 6 * HOUR_SECONDS,
+    "A fault per day": DAY_SECONDS,
+    "No fault": math.inf,
+}
+CHINESE_HEADER = ("**计算值：** 长时间训练损失的时间", "每小时一次故障", "每 6 小时一次", "每天一次", "没有故障")
 CHINESE_TITLES = {
     DEFAULT.ours: "DeepSeekJob，两个标签",
     DEFAULT.peer: "JobSet 中的 torchrun",
@@ -35,8 +33,9 @@ def format_percent(fraction: float) -> str:
     return f"{100 * fraction:.1f} %"
 
 
-def judge(is_met: bool) -> str:
-    return "met" if is_met else "**missed**"
+def format_loss(costs: Costs, fault_interval_seconds: float) -> str:
+    loss, error = costs.compute_loss(fault_interval_seconds), costs.compute_error(fault_interval_seconds)
+    return f"{100 * loss:.1f} ± {math.ceil(1000 * error) / 10} %" if loss else "0 %"
 
 
 def measure_rows(results: Results, schedule: Schedule) -> dict[Row, Costs]:
@@ -45,60 +44,41 @@ def measure_rows(results: Results, schedule: Schedule) -> dict[Row, Costs]:
     return {row: costs for pair, row in rows if (costs := measure_costs(results, pair, row, schedule))}
 
 
-def render_costs(rows: dict[Row, Costs]) -> str:
+def render_saves(rows: dict[Row, Costs]) -> str:
+    """Show the results of the paired run, which both pairs share."""
+    lines = []
+    for costs, title in {row.is_bare: (costs, row.title.partition(",")[0]) for row, costs in rows.items()}.values():
+        slowdown, automatic = "the reference", "none"
+        if costs.automatic_save_seconds is not None:
+            slowdown = f"{100 * costs.slowdown:.2f} ± {100 * costs.errors['slowdown']:.2f} %"
+            automatic = (
+                f"{costs.automatic_save_seconds:.1f} ± {costs.errors['automatic_save_seconds']:.1f} s "
+                f"(pause: {costs.pause_seconds:.1f} s, warmup: {costs.warmup_seconds:.1f} s)"
+            )
+        own = f"{costs.own_save_seconds:.1f} ± {costs.errors['own_save_seconds']:.1f} s"
+        lines.append((title, slowdown, own, automatic))
+    return render_table(
+        ("**Measured** in the paired run", "Slower steps", "The script's save", "An automatic save"), lines
+    )
+
+
+def render_idle_times(rows: dict[Row, Costs]) -> str:
     lines = []
     for row, costs in rows.items():
-        automatic = "none"
-        if costs.automatic_save_seconds is not None:
-            automatic = f"{costs.automatic_save_seconds:.2f} s (warmup: {costs.warmup_seconds:.1f} s)"
         idle = [f"{costs.idle_seconds[fault]:.0f} s" if fault in costs.idle_seconds else "not run" for fault in Fault]
-        lines.append([row.title, format_percent(costs.slowdown), f"{costs.own_save_seconds:.1f} s", automatic, *idle])
-    header = ("**Measured**", "Slower steps", "The script's save", "An automatic save")
-    return render_table((*header, *(f"Idle: {fault}" for fault in Fault)), lines)
-
-
-def render_drift(results: Results, rows: dict[Row, Costs]) -> str:
-    drifts = [
-        f"{format_percent(measure_drift(results, pair.peer))} ({pair.name.lower()})"
-        for pair in PAIRS
-        if pair.peer in rows
-    ]
-    return (
-        f"The host's speed drifts: the mean of {DRIFT_WINDOW_STEPS} steps of torchrun varies by "
-        f"{' and '.join(drifts)}.\n"
-        "A smaller difference in the steps may be chance, and it enters every column below."
-    )
+        lines.append([row.title, *idle])
+    return render_table(("**Measured:** idle time", *(fault.capitalize() for fault in Fault)), lines)
 
 
 def render_losses(rows: dict[Row, Costs], *, in_chinese: bool = False) -> str:
     lines = [
         [
             CHINESE_TITLES[row] if in_chinese else row.title,
-            *(format_percent(costs.compute_loss(seconds)) for seconds in RATES.values()),
+            *(format_loss(costs, seconds) for seconds in RATES.values()),
         ]
         for row, costs in rows.items()
     ]
     return render_table(CHINESE_HEADER if in_chinese else ("**Calculated:** time lost in a long run", *RATES), lines)
-
-
-def render_targets(rows: dict[Row, Costs]) -> str:
-    targets: tuple[tuple[str, Pair, int, Callable[[float], float]], ...] = (
-        ("At the defaults and a fault per hour, half of torchrun's loss", DEFAULT, HOUR_SECONDS, lambda loss: loss / 2),
-        (
-            "At the defaults and a fault per day, at most 0.1 points more",
-            DEFAULT,
-            DAY_SECONDS,
-            lambda loss: loss + 1e-3,
-        ),
-        ("Tuned and at a fault per hour, less than torchrun", TUNED, HOUR_SECONDS, lambda loss: loss),
-    )
-    lines = []
-    for name, pair, seconds, compute_limit in targets:
-        if pair.ours in rows and pair.peer in rows:
-            loss = rows[pair.ours].compute_loss(seconds)
-            limit = compute_limit(rows[pair.peer].compute_loss(seconds))
-            lines.append((name, f"{100 * limit:.2f} %", f"{100 * loss:.2f} %: {judge(loss <= limit)}"))
-    return render_table(("Target", "Limit", "Our loss"), lines)
 
 
 def render_defeats(rows: dict[Row, Costs]) -> str:
@@ -118,10 +98,14 @@ def render_measurements(results: Results, schedule: Schedule) -> str:
     rows = measure_rows(results, schedule)
     parts = []
     if rows:
-        parts += [render_costs(rows), render_drift(results, rows)]
-        parts += [render_losses(rows), render_targets(rows), render_defeats(rows)]
+        parts += [render_losses(rows), render_saves(rows), render_idle_times(rows), render_defeats(rows)]
         parts.append(f"![{CHART_DESCRIPTION}](../images/comparison.svg)")
-        parts.append(f"Measured on {'; '.join(origins)}. [comparison.json](comparison.json) has every step.")
+        stolen = [run.stolen_share for run in results.runs]
+        parts.append(
+            f"Measured on {'; '.join(origins)}.\nOther virtual machines took {format_percent(min(stolen))} to "
+            f"{format_percent(max(stolen))} of the CPU time of a run. "
+            "[comparison.json](comparison.json) has every step."
+        )
     if missing := [row.title for pair in PAIRS for row in (pair.ours, pair.peer) if row not in rows]:
         parts.append(f"Not measured: {'; '.join(missing)}.")
     return "\n\n".join(parts)

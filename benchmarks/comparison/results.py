@@ -5,6 +5,8 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
+from benchmarks.comparison.turns import Rounds
+
 
 class Fault(enum.StrEnum):
     CRASH = "crash"
@@ -19,27 +21,28 @@ MIXED_FAULTS = (Fault.CRASH, Fault.HANG, Fault.LOST_NODE, Fault.DRAIN)
 
 
 class Schedule(NamedTuple):
-    """The steps of a run. They are the same in every row."""
+    """The steps of the runs. They are the same in every row."""
 
+    paired: Rounds
     steps: int
-    rare_save_steps: int
-    frequent_save_steps: int
+    """The length of a run with faults."""
+    save_steps: int
+    """The interval of saves in a run with faults. It is short, so that little time goes to repeated steps."""
     fault_steps: dict[Fault, int]
-    """Each fault follows the first completion of its step. They are in ascending order."""
+    """Each fault follows the first completion of its step, midway between two saves. They are in ascending order."""
 
 
 _ORDER = (Fault.FAILED_LINK, Fault.CRASH, Fault.DRAIN, Fault.HANG, Fault.LOST_NODE)
 """The drain separates the crash from the hang, so that they hit different nodes, as independent faults would. The lost
 node is last, because it takes the only free node."""
-FULL = Schedule(750, 500, 125, dict(zip(_ORDER, (187, 312, 437, 562, 687), strict=True)))
-"""The rare interval is the Trainer's default. The faults come in the middles of the frequent intervals."""
-SHORT = Schedule(150, 100, 25, dict(zip(_ORDER, (37, 62, 87, 112, 137), strict=True)))
+FULL = Schedule(Rounds(8, 36, 25), 170, 30, dict(zip(_ORDER, (45, 75, 105, 135, 165), strict=True)))
+SHORT = Schedule(Rounds(4, 4, 10), 50, 10, dict(zip(_ORDER[1:], (15, 25, 35, 45), strict=True)))
 
 
 class Step(NamedTuple):
     number: int
     seconds: float
-    """The time of its completion, counted from that of the run's first step."""
+    """The time of its completion, counted from that of the run's first step, without the waits for a turn."""
 
 
 class Run(BaseModel):
@@ -47,10 +50,12 @@ class Run(BaseModel):
 
     row: str
     fault_steps: dict[Fault, int]
-    """The step after which each fault was injected, in ascending order."""
+    """The step after which each fault was injected, in ascending order. The two jobs of the paired run have none."""
     date: str
     commit: str
     machine: str
+    stolen_share: float = 0.0
+    """The share of the CPU time that other virtual machines have taken during the run."""
     status: dict[str, Any] = {}
     """What a DeepSeekJob has said about its saves, its failures and its ETTR."""
     steps: list[Step]

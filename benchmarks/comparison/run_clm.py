@@ -3,6 +3,7 @@
 Every row of the comparison runs this file unchanged. It resumes from the last checkpoint in its output directory.
 """
 
+import json
 import signal
 import time
 from dataclasses import dataclass
@@ -22,6 +23,9 @@ from transformers import (
 )
 from transformers.trainer_utils import get_last_checkpoint
 
+from benchmarks.comparison.callbacks import PlacedAutomaticSaves, TakeTurns, TimedSteps
+from benchmarks.comparison.turns import Rounds
+
 
 @dataclass
 class Inputs:
@@ -30,23 +34,34 @@ class Inputs:
     step_log: str
     wait_seconds: float
     frozen_module: str
+    turn_directory: str
+    rounds: str = ""
+    """The fields of `Rounds` as a JSON list, in the paired run."""
+    automatic_steps: str = "[]"
+    """The steps of the automatic saves as a JSON list, under DeepSeekJob."""
     block_size: int = 128
 
 
-@dataclass
-class TimedSteps(TrainerCallback):  # type: ignore[misc]
-    """Makes each step wait, as it would for a GPU. Rank 0 appends the step's number and time to a file."""
+class FillOptimizerState(TrainerCallback):  # type: ignore[misc]
+    """Gives the frozen parameters the two moments of Adam. No step updates them, but each save has them."""
 
-    wait_seconds: float
-    path: Path
+    def on_train_begin(self, args: Any, state: Any, control: Any, *, model: Any, optimizer: Any, **_: Any) -> None:
+        for weight in model.parameters():
+            if not weight.requires_grad and weight not in optimizer.state:
+                moments = {"exp_avg": weight.clone(), "exp_avg_sq": weight.square()}
+                optimizer.state[weight] = {"step": torch.tensor(1.0), **moments}
 
-    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        time.sleep(self.wait_seconds)
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if state.is_world_process_zero:
-            with self.path.open("a") as file:
-                file.write(f"{state.global_step} {time.time()}\n")
+def build_callbacks(inputs: Inputs) -> list[Any]:
+    log = TimedSteps(inputs.wait_seconds, Path(inputs.step_log))
+    callbacks: list[Any] = [FillOptimizerState(), log]
+    automatic_steps = json.loads(inputs.automatic_steps)
+    if inputs.rounds:
+        rounds = Rounds(*json.loads(inputs.rounds))
+        callbacks.append(TakeTurns(rounds, Path(inputs.turn_directory), log, is_bare=not automatic_steps))
+    if automatic_steps:
+        callbacks.append(PlacedAutomaticSaves(automatic_steps))
+    return callbacks
 
 
 def train() -> None:
@@ -75,7 +90,9 @@ def train() -> None:
         train_dataset=dataset,
         processing_class=tokenizer,
         data_collator=default_data_collator,
-        callbacks=[TimedSteps(inputs.wait_seconds, Path(inputs.step_log))],
+        # The Trainer's own optimizer would leave out the frozen parameters.
+        optimizers=(torch.optim.AdamW(model.parameters(), arguments.learning_rate), None),
+        callbacks=build_callbacks(inputs),
     )
     trainer.train(resume_from_checkpoint=last_checkpoint)
 

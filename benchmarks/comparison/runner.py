@@ -1,9 +1,10 @@
-"""Takes one job to its last step, with or without the schedule's faults.
+"""Takes one job through the schedule's faults, or two jobs through the paired run.
 
 Every row is treated alike. The faults hit the second pod, because the first one hosts torchrun's rendezvous. This
 module times nothing: all figures come from the script's log of steps.
 """
 
+import json
 import re
 import signal
 import subprocess
@@ -11,6 +12,7 @@ import threading
 import time
 import uuid
 from contextlib import ExitStack, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +20,12 @@ import psutil
 
 from benchmarks.cluster import kubectl
 from benchmarks.comparison import workload
-from benchmarks.comparison.results import Fault, Schedule
-from benchmarks.comparison.rows import NAME, Resource, Row
+from benchmarks.comparison.results import Fault, Run, Schedule
+from benchmarks.comparison.rows import NAME, Pair, Resource, Row, Settings
+from benchmarks.comparison.turns import Kind, Rounds
 from ciuic_api.names import LABEL_SLOT
 from ciuic_api.stored_status import unpack_status
+from tests.support.benchmark_report import describe_machine, get_commit
 from tests.support.cluster import jobs
 from tests.support.cluster.bucket import S3
 from tests.support.cluster.commands import localcluster
@@ -36,29 +40,47 @@ MAX_STALL_SECONDS = 2400
 """A run fails if it completes no step for this long, which is more than every row's timeout."""
 POLL_SECONDS = 0.1
 STATUS_POLL_SECONDS = 5.0
+NEVER_STEPS = 10**6
 
 
 class Job:
     """A job in a namespace of its own. `cleanup` removes it and repairs the cluster."""
 
-    def __init__(self, cleanup: ExitStack) -> None:
+    def __init__(self, cleanup: ExitStack, row: Row) -> None:
         self._cleanup = cleanup
+        self._row = row
         self._namespace = f"comparison-{uuid.uuid4().hex[:8]}"
+        self._step_log = workload.STEP_LOGS / f"{row.name}.txt"
+        self._commit = get_commit()
 
-    def start(self, row: Row, schedule: Schedule) -> None:
+    def start(self, log: Path, **settings: object) -> None:
+        """Create the job with these arguments for the script. `log` gets its description before it is removed."""
+        self._step_log.write_text("")
         kubectl("create", "namespace", self._namespace)
         self._cleanup.callback(self._delete)
-        for resource in row.build(schedule, self._namespace):
+        self._cleanup.callback(lambda: log.write_text(self._describe()))
+        for resource in self._row.build({**settings, "step_log": self._step_log}, self._namespace):
             kubectl("create", "-n", self._namespace, "-f", "-", stdin=resource)
+
+    def record(self, fault_steps: dict[Fault, int]) -> Run:
+        return Run(
+            row=self._row.name,
+            fault_steps=fault_steps,
+            date=f"{datetime.now(UTC):%Y-%m-%d}",
+            commit=self._commit,
+            machine=describe_machine(),
+            status=self._summarize_status(),
+            steps=workload.read_steps(self._step_log),
+        )
 
     def train_until(self, step: int) -> None:
         """Wait until the step has been completed. Raises TimeoutError if the job stalls."""
         status_read_at = 0.0
         while True:
-            lines = workload.STEP_LOG.read_text().splitlines()
+            lines = self._step_log.read_text().splitlines()
             if lines and int(lines[-1].split()[0]) >= step:
                 return
-            if time.time() - workload.STEP_LOG.stat().st_mtime > MAX_STALL_SECONDS:
+            if time.time() - self._step_log.stat().st_mtime > MAX_STALL_SECONDS:
                 raise TimeoutError(f"The job has completed no step for {MAX_STALL_SECONDS} s before step {step}.")
             if time.monotonic() - status_read_at > STATUS_POLL_SECONDS:
                 status_read_at = time.monotonic()
@@ -105,7 +127,7 @@ class Job:
         """Drain a node. It returns once the job trains elsewhere, and is then the free node."""
         self._cleanup.callback(kubectl, "uncordon", node, check=False)
         kubectl("drain", node, "--delete-emptydir-data", "--timeout=600s")
-        drained_at = workload.read_steps()[-1].number
+        drained_at = workload.read_steps(self._step_log)[-1].number
         self.train_until(drained_at + 2)
         kubectl("uncordon", node)
 
@@ -136,7 +158,7 @@ class Job:
         """Return the status of the DeepSeekJob, which is empty in the peer's rows."""
         return unpack_status(reader(jobs.kubeconfig()).job(self._namespace, NAME).get("status") or {})
 
-    def summarize_status(self) -> dict[str, Any]:
+    def _summarize_status(self) -> dict[str, Any]:
         status = self._read_status()
         if not status:
             return {}
@@ -149,7 +171,7 @@ class Job:
             ],
         }
 
-    def describe(self) -> str:
+    def _describe(self) -> str:
         """Return the status, the events and the output of the pods that are left."""
         parts = [str(self._read_status()), kubectl("events", "-n", self._namespace, check=False).stdout]
         for pod in self._list_pods():
@@ -194,18 +216,42 @@ def find_rank(pod: Resource) -> psutil.Process:
     raise LookupError(f"Pod {pod['metadata']['name']} has no training process.")
 
 
-def run_job(row: Row, schedule: Schedule, log: Path, *, has_faults: bool) -> dict[str, Any]:
-    """Train to the last step, and return the summary of the job's status. `workload.read_steps` has the times."""
+def run_with_faults(row: Row, schedule: Schedule, logs: Path) -> Run:
+    """Train to the last step. Where a bare script saves, a DeepSeekJob makes an automatic save."""
+    workload.prepare_volume()
+    saves: Settings = {"save_steps": schedule.save_steps}
+    if not row.is_bare:
+        saves = _place_saves(list(range(schedule.save_steps, schedule.steps, schedule.save_steps)))
+    with ExitStack() as cleanup:
+        job = Job(cleanup, row)
+        job.start(logs / f"{row.name}.log", max_steps=schedule.steps, **saves)
+        for fault, step in schedule.fault_steps.items():
+            job.train_until(step)
+            job.inject(fault)
+            print(f"{time.strftime('%H:%M:%S')}   {fault} after step {step}", flush=True)
+        job.train_until(schedule.steps)
+        return job.record(schedule.fault_steps)
+
+
+def run_paired(pair: Pair, rounds: Rounds, logs: Path) -> list[Run]:
+    """Let a pair's two jobs take their turns. Raises RuntimeError if one of them has restarted."""
     workload.prepare_volume()
     with ExitStack() as cleanup:
-        job = Job(cleanup)
-        job.start(row, schedule)
-        try:
-            for fault, step in schedule.fault_steps.items() if has_faults else ():
-                job.train_until(step)
-                job.inject(fault)
-                print(f"{time.strftime('%H:%M:%S')}   {fault} after step {step}", flush=True)
-            job.train_until(schedule.steps)
-            return job.summarize_status()
-        finally:
-            log.write_text(job.describe())
+        last_steps = {}
+        for row in (pair.peer, pair.ours):
+            turns = rounds.list_turns(is_bare=row.is_bare)
+            automatic_steps = [turn.steps[0] for turn in turns if turn.kind is Kind.AUTOMATIC_SAVE and turn.steps]
+            job = Job(cleanup, row)
+            settings = {"max_steps": NEVER_STEPS, "rounds": json.dumps(rounds), **_place_saves(automatic_steps)}
+            job.start(logs / f"{row.name}-paired.log", **settings)
+            last_steps[job] = turns[-1].steps[-1]
+        for job, step in last_steps.items():
+            job.train_until(step)
+        runs = [job.record({}) for job in last_steps]
+    if [len(run.steps) for run in runs] != list(last_steps.values()):
+        raise RuntimeError(f"A job of the paired run has repeated steps. Its log is in {logs}.")
+    return runs
+
+
+def _place_saves(automatic_steps: list[int]) -> Settings:
+    return {"save_steps": NEVER_STEPS, "automatic_steps": json.dumps(automatic_steps)}

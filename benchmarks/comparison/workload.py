@@ -17,11 +17,13 @@ SHARED = Path("/var/tmp/deepseekjob-comparison")
 """The volume that all pods share. It has the same path on the host."""
 MODEL = SHARED / "model"
 SHARED_OUTPUT = SHARED / "output"
-STEP_LOG = SHARED / "steps.txt"
+STEP_LOGS = SHARED / "steps"
+TURNS = SHARED / "turns"
 WAIT_SECONDS = 0.75
 WIDTH = 32
-POSITIONS = 2**23
-"""The table of position embeddings has 1 GiB. It is frozen and a step reads few of its rows, so steps stay cheap."""
+POSITIONS = 2**23 // 3
+"""The table of position embeddings and its two moments have 1 GiB. It is frozen and a step reads few of its rows, so
+steps stay cheap."""
 POD_LABELS = {"app": "comparison"}
 PLACEMENT = {
     "nodeAffinity": {
@@ -66,14 +68,17 @@ def write_model(directory: Path) -> None:
 
 def prepare_volume() -> None:
     """Write the inputs if they are missing, and remove the results of the last run."""
-    shutil.rmtree(SHARED_OUTPUT, ignore_errors=True)
+    for directory in (SHARED_OUTPUT, STEP_LOGS, TURNS):
+        shutil.rmtree(directory, ignore_errors=True)
     if not (MODEL / "config.json").exists():
         shutil.rmtree(MODEL, ignore_errors=True)
         SHARED.mkdir(exist_ok=True)
         write_model(MODEL)
     (SHARED / "train.txt").write_text("".join(f"{number} + 1 = {number + 1}\n" for number in range(20_000)))
     shutil.copy(Path(__file__).with_name("run_clm.py"), SHARED)
-    STEP_LOG.write_text("")
+    shutil.copytree(Path(__file__).parent, SHARED / "benchmarks/comparison", dirs_exist_ok=True)
+    STEP_LOGS.mkdir()
+    TURNS.mkdir()
 
 
 def build_arguments(**settings: object) -> list[str]:
@@ -82,7 +87,7 @@ def build_arguments(**settings: object) -> list[str]:
         "model_name_or_path": MODEL,
         "frozen_module": "model.decoder.embed_positions",
         "train_file": SHARED / "train.txt",
-        "step_log": STEP_LOG,
+        "turn_directory": TURNS,
         "wait_seconds": WAIT_SECONDS,
         "per_device_train_batch_size": 32,
         "save_total_limit": 2,
@@ -107,8 +112,8 @@ def build_pod_template(command: list[str], **variables: str) -> dict[str, Any]:
     return {"metadata": {"labels": POD_LABELS}, "spec": pod}
 
 
-def read_steps() -> list[Step]:
-    """Return the steps that the current run has completed."""
-    *lines, _incomplete = STEP_LOG.read_text().split("\n")
+def read_steps(log: Path) -> list[Step]:
+    """Return the steps that a job has completed."""
+    *lines, _incomplete = log.read_text().split("\n")
     entries = [line.split() for line in lines]
-    return [Step(int(number), round(float(at) - float(entries[0][1]), 3)) for number, at in entries]
+    return [Step(int(number), round(float(at) - float(entries[0][1]), 4)) for number, at in entries]

@@ -2,14 +2,14 @@
 
 Before a measurement, the whole host must be idle. During it, the benchmark's own processes and the local cluster may
 use any amount of CPU time, but other programs and other virtual machines may not. One busy interval spoils the rest of
-the run.
+the run, unless the benchmark takes the mean of what other virtual machines use; see `average_stolen_time`.
 """
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psutil
@@ -69,6 +69,7 @@ class Monitor:
 
     def __init__(self) -> None:
         self.load: str | None = None
+        self.judges_stolen_time = True
         self._own = {psutil.Process()}  # Orphans of the benchmark stay in this set.
         self._lock = threading.Lock()
         self._last = self.take_sample()
@@ -108,6 +109,8 @@ class Monitor:
             if time.monotonic() - self._last.at >= INTERVAL_SECONDS / 2:
                 first = self._last
                 self._last = self.take_sample()
+                if not self.judges_stolen_time:
+                    first = replace(first, stolen_seconds=self._last.stolen_seconds)
                 self.load = self.load or find_load_during(first, self._last)
 
     def reset(self, load: str | None) -> None:
@@ -160,6 +163,26 @@ def ignore_load() -> Iterator[None]:
     finally:
         for monitor in _monitors:
             monitor.reset(earlier)
+
+
+@contextmanager
+def average_stolen_time() -> Iterator[Callable[[], float]]:
+    """Yield a function that returns the share of the CPU time that other virtual machines have taken in this context.
+
+    The caller judges and publishes that share, instead of each interval. This suits a long run whose errors come from
+    the spread of its own samples: on a shared host, hardly any quarter of an hour is free of brief peaks. Other
+    programs still spoil the run.
+    """
+    before, began_at = psutil.cpu_times().steal, time.monotonic()
+    for monitor in _monitors:
+        monitor.judges_stolen_time = False
+    try:
+        yield lambda: (psutil.cpu_times().steal - before) / (time.monotonic() - began_at) / psutil.cpu_count()
+    finally:
+        for monitor in _monitors:
+            monitor.update()
+            monitor.reset(monitor.load)
+            monitor.judges_stolen_time = True
 
 
 def take_disturbance() -> str | None:

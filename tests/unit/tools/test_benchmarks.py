@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -87,6 +88,28 @@ def test_only_load_in_an_untimed_part_is_ignored(monkeypatch: pytest.MonkeyPatch
     with host_load.ignore_load():
         monitor.load = "a browser ran"
     assert host_load.take_disturbance() == earlier
+
+
+@pytest.mark.parametrize(("compiler_seconds", "expected"), [(0, None), (5, "1.0 cores")])
+def test_mean_of_stolen_time_excuses_no_other_program(monkeypatch, compiler_seconds: int, expected: str | None) -> None:
+    monitor = host_load.Monitor()
+    monkeypatch.setattr(host_load, "_monitors", [monitor])
+    sample = host_load.Sample(at=0, host_seconds=0, stolen_seconds=0, foreign_seconds={"cc": 0})
+
+    def pass_interval(seconds: int) -> None:
+        nonlocal sample
+        used = {"cc": sample.foreign_seconds["cc"] + seconds}
+        sample = replace(sample, at=sample.at + 5, stolen_seconds=sample.stolen_seconds + 4, foreign_seconds=used)
+
+    monkeypatch.setattr(monitor, "take_sample", lambda: sample)
+    monkeypatch.setattr(host_load, "time", SimpleNamespace(monotonic=lambda: sample.at))
+    monitor.reset(None)
+    with host_load.average_stolen_time():
+        pass_interval(compiler_seconds)
+    load = host_load.take_disturbance()
+    assert load is None if expected is None else expected in load
+    pass_interval(0)
+    assert "other virtual machines" in host_load.take_disturbance()
 
 
 def test_endurance_report_leaves_out_only_disturbed_times(monkeypatch: pytest.MonkeyPatch) -> None:
