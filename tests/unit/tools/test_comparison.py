@@ -92,7 +92,7 @@ def test_no_slow_step_is_dropped() -> None:
     assert ours.errors["slowdown"] == pytest.approx(2 * added)
 
 
-@pytest.mark.parametrize("read_results", [simulate], ids=["simulated"])
+@pytest.mark.parametrize("read_results", [simulate, report.read_results], ids=["simulated", "recorded"])
 @pytest.mark.parametrize("slowed", ROWS, ids=lambda row: row.name)
 def test_slower_host_during_the_runs_of_a_row_moves_no_figure_beyond_its_error(read_results, slowed: Row) -> None:
     results = read_results()
