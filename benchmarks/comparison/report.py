@@ -44,10 +44,11 @@ def measure_rows(results: Results, schedule: Schedule) -> dict[Row, Costs]:
     return {row: costs for pair, row in rows if (costs := measure_costs(results, pair, row, schedule))}
 
 
-def render_saves(rows: dict[Row, Costs]) -> str:
-    """Show the results of the paired run, which both pairs share."""
+def render_paired_run(rows: dict[Row, Costs]) -> str:
+    """Return the table of the costs of steps and saves. Both pairs share them, so each launcher has one line."""
+    launchers = {"torchrun in a JobSet" if row.is_bare else "DeepSeekJob": costs for row, costs in rows.items()}
     lines = []
-    for costs, title in {row.is_bare: (costs, row.title.partition(",")[0]) for row, costs in rows.items()}.values():
+    for title, costs in launchers.items():
         slowdown, automatic = "the reference", "none"
         if costs.automatic_save_seconds is not None:
             slowdown = f"{100 * costs.slowdown:.2f} ± {100 * costs.errors['slowdown']:.2f} %"
@@ -98,7 +99,7 @@ def render_measurements(results: Results, schedule: Schedule) -> str:
     rows = measure_rows(results, schedule)
     parts = []
     if rows:
-        parts += [render_losses(rows), render_saves(rows), render_idle_times(rows), render_defeats(rows)]
+        parts += [render_losses(rows), render_paired_run(rows), render_idle_times(rows), render_defeats(rows)]
         parts.append(f"![{CHART_DESCRIPTION}](../images/comparison.svg)")
         stolen = [run.stolen_share for run in results.runs]
         parts.append(

@@ -115,7 +115,7 @@ class DivergenceMonitor:
     # --- Weights ---
 
     def note_automatic_save(self) -> None:
-        """Make a check due. The script's own saves do that through their reports, which an automatic save lacks."""
+        """Check the weights before the next update. `check_weights` notices only the script's own saves."""
         self._due_at_seconds = -math.inf
 
     @guarded
