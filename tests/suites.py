@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 QUICK = "quick"
 SLOW = "slow"
+GPU = "gpu"
 STORIES = tuple(
     f"tests/component/operator/test_stories.py::test_{name}"
     for name in (
@@ -144,6 +145,13 @@ SUITES = {
         uses_cluster=True,
         timeout_seconds=BUILD_TIMEOUT_SECONDS,
     ),
+    GPU: Suite(
+        description="The trainer, its kernels and its memory estimate, and scripts under `deepseekjob run`, on a GPU",
+        needs="one NVIDIA GPU, or g++ and SIMULATED_GPU=1",
+        paths=("tests/component/gpus",),
+        is_parallel=True,
+        environment={"SIMULATED_GPU": "0", "HF_HUB_OFFLINE": "1"},
+    ),
     "soak": Suite(
         description="20,000 simulated scenarios, long jobs and long outages; resumes if it is interrupted",
         needs="root, the Hugging Face Hub and several hours",
@@ -153,11 +161,11 @@ SUITES = {
         options=("-p", "tests.support.plugins.resumption"),
     ),
 }
-ALL = tuple(name for name in SUITES if name != "soak")
+ALL = tuple(name for name in SUITES if name not in (GPU, "soak"))
 """`make test SUITE=all` runs these suites. The nightly workflow runs them too."""
 
 
 def describe_suites() -> str:
     """Return a table of all suites for the terminal."""
     rows = [f"  {name:13} {suite.description}.\n{'':15} Needs {suite.needs}." for name, suite in SUITES.items()]
-    return "\n".join([*rows, f"  {'all':13} Every suite except soak."])
+    return "\n".join([*rows, f"  {'all':13} Every suite except gpu and soak."])

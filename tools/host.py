@@ -1,11 +1,19 @@
 """What the demo and the tests need from the host. This module works before any package is installed."""
 
+import ctypes
 import enum
 import os
 import platform
 import shutil
 
 from tools.localcluster import privileges
+
+SIMULATED_GPU = "SIMULATED_GPU"
+"""If this variable is 1, what needs a real GPU runs at tiny sizes on a simulated one."""
+NO_GPU = (
+    "This host has no usable NVIDIA GPU. Check `nvidia-smi` and CUDA_VISIBLE_DEVICES. To run at tiny sizes on a"
+    f" simulated GPU instead, add {SIMULATED_GPU}=1."
+)
 
 
 class Need(enum.Enum):
@@ -30,6 +38,15 @@ def provides(need: Need) -> bool:
             return privileges.can_switch_user()
         case Need.COMPILER:
             return shutil.which("g++") is not None or privileges.can_install_packages()
+
+
+def has_gpu() -> bool:
+    """Return whether NVIDIA's driver finds a GPU. After this call, a forked process can no longer use CUDA."""
+    try:
+        driver = ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return False
+    return bool(driver.cuInit(0) == 0)  # It returns an error if no device is visible.
 
 
 def has_prebuilt_programs() -> bool:

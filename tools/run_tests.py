@@ -13,12 +13,13 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NoReturn
 
-from tests.suites import ALL, QUICK, SUITES, describe_suites
+from tests.suites import ALL, GPU, QUICK, SUITES, describe_suites
 from tools import host, python_environment
 from tools.host import Need
 from tools.localcluster import binaries, go_build, preflight
@@ -93,6 +94,10 @@ def check_host(name: str) -> None:
         if not host.has_prebuilt_programs():
             raise Failure("`make test` needs x86-64 Linux. Run `make check` and `make test SUITE=slow` on this system.")
         return
+    if name == GPU:
+        if os.environ.get(host.SIMULATED_GPU) != "1" and not host.has_gpu():
+            raise Failure(host.NO_GPU)
+        return
     names = ALL if name == "all" else (name,)
     impossible = list_impossible_suites(names)
     if name in impossible:
@@ -110,21 +115,27 @@ def check_host(name: str) -> None:
             raise Failure(f"{failure}\nTo skip the tests with real pods, add PODS=0.") from None
 
 
+@contextmanager
+def exit_on_failure() -> Iterator[None]:
+    try:
+        yield
+    except Failure as failure:
+        report(failure)
+        print("0 passed, 1 failed")
+        sys.exit(1)
+
+
 def set_up(name: str) -> Path:
     """Check the host, then install a suite's packages and return their environment. Exit if that fails.
 
     This runs with the host's Python and only the standard library.
     """
-    try:
+    with exit_on_failure():
         check_host(name)
         if name == QUICK:
             return python_environment.ensure_cpu_environment("test")
         python_environment.ensure_development_environment(needs_torch=True)
         return python_environment.DEVELOPMENT_ENVIRONMENT
-    except Failure as failure:
-        report(failure)
-        print("0 passed, 1 failed")
-        sys.exit(1)
 
 
 def prepare(checks: Sequence[Sequence[str]], *steps: Callable[[], bool]) -> None:
@@ -192,6 +203,9 @@ def run_suite(name: str, options: Sequence[str], *, coverage: bool) -> NoReturn:
             prepare([*list_static_checks(), ["mkdocs", "build", "--strict", "--site-dir", site]])
     elif suite.uses_cluster and host.provides(Need.PODS):
         prepare([], start_cluster)
+    elif name == GPU:  # It starts no server, and may run with the machine's own Python, without `set_up`.
+        with exit_on_failure():
+            check_host(name)
     else:
         prepare([], install_servers)
     mode = ["-q", f"--numprocesses={WORKERS}"] if suite.is_parallel else ["-v", "--capture=tee-sys"]
