@@ -446,7 +446,10 @@ def attribute_gpu_memory(text: str, idle_gpus: Sequence[GpuUsage], local_rank: i
     another process. Memory in use is not an error by itself either, because a GPU may be shared.
     """
     total = _read_bytes(f"total capac\\w+ of {_SIZE}", text)
-    own = _read_bytes(f"{_SIZE} is allocated by PyTorch", text) + _read_bytes(f"{_SIZE} is reserved by PyTorch", text)
+    allocated = _read_bytes(f"{_SIZE} is allocated by PyTorch", text)
+    if total and allocated + _read_bytes(f"Tried to allocate {_SIZE}", text) > total:
+        return signatures.GPU_OUT_OF_MEMORY  # The rank would not fit on an empty GPU either.
+    own = allocated + _read_bytes(f"{_SIZE} is reserved by PyTorch", text)
     others = total - own - _read_bytes(f"{_SIZE} is free", text)
     if total and others < OCCUPIED_FRACTION * total:
         return signatures.GPU_OUT_OF_MEMORY  # Whatever NVML has seen earlier is gone.

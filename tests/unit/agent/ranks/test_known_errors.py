@@ -106,6 +106,8 @@ def test_unknown_last_error_is_kept() -> None:
         (FULL_GPU, [0, 78], "GpuMemoryOccupied"),
         (FULL_GPU, [78, 1], "GpuOutOfMemory"),
         (FULL_GPU, [], "GpuMemoryContended"),
+        (FULL_GPU.replace("20.00 MiB", "160.00 GiB"), [0, 78], "GpuOutOfMemory"),
+        (FULL_GPU.replace("20.00 MiB", "160.00 GiB"), [], "GpuOutOfMemory"),
         (OWN_GPU, [], "GpuOutOfMemory"),
         (OWN_GPU, [0, 78], "GpuOutOfMemory"),
         ("RuntimeError: CUDA error: out of memory", [78, 0], "GpuMemoryOccupied"),
