@@ -1,5 +1,6 @@
 """Starts `deepseekjob` as a user would, and reads its state."""
 
+import json
 import os
 import signal
 import subprocess
@@ -35,6 +36,18 @@ def call(
         text=True,
         timeout=timeout_seconds,
     )
+
+
+def write_job(directory: Path, **spec: object) -> tuple[str, str]:
+    """Write a job with one rank, and return the arguments with which `run` starts it."""
+    job = {
+        "apiVersion": "ciuic.io/v1alpha1",
+        "kind": "DeepSeekJob",
+        "metadata": {"name": "job", "labels": {"ciuic.io/watchdog": "true"}},
+        "spec": {"nodes": 1, "ranksPerNode": 1, "accelerator": "cpu", **spec},
+    }
+    (directory / "job.yaml").write_text(json.dumps(job))
+    return "-f", "job.yaml"
 
 
 class LocalRun:

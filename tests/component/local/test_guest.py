@@ -18,7 +18,7 @@ from ciuic.ipc.save_requests import MIN_INTERVAL_ENV
 from ciuic.system import procfs
 from ciuic_agent.guest import remove_leftovers
 from tests.support import simulated_gpus, workloads
-from tests.support.local_runs import PROGRAM, LocalRun, start_run
+from tests.support.local_runs import PROGRAM, LocalRun, start_run, write_job
 from tests.support.needs import require
 from tests.support.terminals import wait_until
 from tools.host import Need
@@ -40,17 +40,6 @@ def project(tmp_path: Path) -> Iterator[Path]:
         bystander.kill()
     assert has_survived
     assert notes.read_text() == "theirs"
-
-
-def write_job(directory: Path, **spec: object) -> tuple[str, str]:
-    job = {
-        "apiVersion": "ciuic.io/v1alpha1",
-        "kind": "DeepSeekJob",
-        "metadata": {"name": "job", "labels": {"ciuic.io/watchdog": "true"}},
-        "spec": {"nodes": 1, "ranksPerNode": 1, "accelerator": "cpu", **spec},
-    }
-    (directory / "job.yaml").write_text(json.dumps(job))
-    return "-f", "job.yaml"
 
 
 def wait_for_loop(run: LocalRun, output: Path) -> Any:

@@ -1,6 +1,7 @@
 """Trains with callbacks that keep state, never asks to resume, and is killed once at each of the given steps.
 
-Usage: stateful_scripts.py CASE [STEP ...]. Each rank writes what it ends with to result-RANK.json.
+Usage: stateful_scripts.py CASE [STEP ...]. Each rank writes what it ends with to result-RANK.json. With
+SCRIPT_DEVICE=cuda, it trains on a GPU: the Trainer in bf16, and Lightning in fp16 with a gradient scaler.
 """
 
 import copy
@@ -15,6 +16,8 @@ import torch
 
 CASE, *KILLS = sys.argv[1:]
 RANK = int(os.environ.get("RANK", "0"))
+DEVICE = os.environ.get("SCRIPT_DEVICE", "cpu")
+IS_ON_GPU = DEVICE == "cuda"
 
 
 def pass_step(step):
@@ -45,7 +48,9 @@ def run_trainer():
             self.seen = 0.0
 
         def forward(self, x, labels):
+            assert x.device.type == DEVICE
             self.seen += x.sum().item() * self.training
+            x = torch.nn.functional.dropout(x, 0.1, self.training)  # It draws from the generator of the device.
             return {"loss": (self.layer(x)[:, 0] - labels).square().mean()}
 
     class KeepBest(TrainerCallback):
@@ -125,7 +130,8 @@ def run_trainer():
         learning_rate=0.1,
         per_device_train_batch_size=4,
         per_device_eval_batch_size=32,
-        use_cpu=True,
+        use_cpu=not IS_ON_GPU,
+        bf16=IS_ON_GPU,
         report_to=[],
         disable_tqdm=True,
     )
@@ -155,7 +161,7 @@ def run_lightning():
             self.batches += 1
 
         def configure_optimizers(self):
-            return torch.optim.Adam(self.head.parameters(), lr=0.01)
+            return torch.optim.Adam((self.head if finetuning else self).parameters(), lr=0.01)
 
     class Average(lightning.Callback):
         shadow = None
@@ -164,14 +170,17 @@ def run_lightning():
             weight = module.head.weight.detach()
             self.shadow = weight.clone() if self.shadow is None else self.shadow.lerp(weight, 0.1)
 
+    # This callback changes the learning rate before the first update, so a resume is only called Loaded.
+    finetuning = [] if CASE == "lightning-plain" else [BackboneFinetuning(1)]
     model, average = Model(), Average()
     intervals = {"lightning-steps": {"every_n_train_steps": 5}, "lightning-automatic": {"every_n_epochs": 5}}
     saver = ModelCheckpoint("out", **intervals.get(CASE, {}))
     world_size = int(os.environ.get("WORLD_SIZE", "1"))
     trainer = lightning.Trainer(
         max_epochs=5,
-        callbacks=[BackboneFinetuning(1), average, saver],
-        accelerator="cpu",
+        callbacks=[*finetuning, average, saver],
+        accelerator=DEVICE,
+        precision="16-mixed" if IS_ON_GPU else "32-true",
         devices=world_size,
         logger=False,
         enable_progress_bar=False,
@@ -179,11 +188,15 @@ def run_lightning():
     )
     trainer.fit(model, torch.utils.data.DataLoader(torch.randn(16 * world_size, 16), batch_size=4, shuffle=True))
     pass_step("end")
-    return [model.batches, len(model.losses), list_weights(model), average.shadow.tolist(), sum(model.losses).item()]
+    scale = trainer.precision_plugin.scaler.get_scale() if IS_ON_GPU else None
+    weights = list_weights(model)
+    return [model.batches, len(model.losses), scale, weights, average.shadow.tolist(), sum(model.losses).item()]
 
 
 seed = Path(f"seed-{RANK}")  # A bare run gets the seed that the job has drawn.
-if "CIUIC_RUN_ID" not in os.environ:
+if IS_ON_GPU:
+    torch.manual_seed(0)  # The job does not seed the generators of GPUs.
+elif "CIUIC_RUN_ID" not in os.environ:
     torch.manual_seed(int(seed.read_text()))
 elif not seed.exists():
     seed.write_text(str(torch.initial_seed()))
