@@ -19,7 +19,8 @@ from tests.support.processes.ranks import call, fork_server
 from tests.support.trl_reference import MODEL_ID
 
 from .inputs import download_model, write_conversations
-from .runs import LORA_RANK, RECORDS, Result, run_built_in, run_trl, tokenize_with_datasets
+from .peer import LORA_RANK
+from .runs import RECORDS, Result, run_built_in, run_trl, tokenize_with_datasets
 
 BUILT_IN = "This trainer at its defaults"
 DEFAULT_PEER = "TRL at its defaults"
