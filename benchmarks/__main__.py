@@ -37,6 +37,8 @@ BENCHMARKS = {
         "response_times.__main__", "Commands, the dashboard and a job's start beside kubectl; needs `make images`"
     ),
     "fine-tuning": Benchmark("fine_tuning.__main__", "The speed and memory of LoRA on SmolLM2 beside TRL"),
+    # Time on a GPU is scarce, so this one also runs on a busy host, and then only prints its results.
+    "gpu": Benchmark("gpu.__main__", "The trainer beside TRL and Unsloth; needs a GPU", measures_time=False),
     "save-pauses": Benchmark("save_pauses", "The pause of an automatic save, and its parts"),
     "save-planning": Benchmark(
         "save_planning", "The CPU time of a sharded save at 64 simulated ranks", measures_time=False
