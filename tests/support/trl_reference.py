@@ -32,20 +32,22 @@ def read_samples(training: Training, dataset: Path) -> list[dict[str, list[int]]
     ]
 
 
-def load_base_model(name: str, *, is_quantized: bool) -> Any:
+def load_base_model(name: str, *, is_quantized: bool, device: str = "cpu") -> Any:
     """Load a model in fp32, or as TRL's and LLaMA-Factory's recipes for QLoRA do."""
     import torch
     from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
     if not is_quantized:
-        return AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+        return AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, device_map=device)
     config = BitsAndBytesConfig(
         load_in_4bit=True,
         bnb_4bit_quant_type="nf4",
         bnb_4bit_use_double_quant=True,
         bnb_4bit_compute_dtype=torch.float32,
     )
-    model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, quantization_config=config)
+    model = AutoModelForCausalLM.from_pretrained(
+        name, dtype=torch.float32, device_map=device, quantization_config=config
+    )
     for layer in model.modules():
         layer.support_avx512bf16_for_cpu = False  # An evaluation would otherwise compute in bf16 on some CPUs.
     return model

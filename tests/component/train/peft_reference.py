@@ -1,6 +1,7 @@
 """Runs a job with adapters, and the plain peft loop that it must equal."""
 
 from pathlib import Path
+from typing import Any
 
 from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.spec import Training
@@ -17,22 +18,15 @@ def run(running: Job, number: int = 1, restore: CheckpointId | None = None) -> A
     return attempt
 
 
-def train_with_peft(training: Training) -> tuple[list[float], int]:
-    """Return the losses of a plain loop on the batches of two ranks, and its number of trained parameters."""
+def load_trained_model(training: Training, device: str = "cpu") -> Any:
+    """Load a job's model in fp32, with its adapters and its frozen parameters."""
     import torch
     from peft import LoraConfig, PeftConfig, PeftModel, get_peft_model
-
-    from ciuic_trainer.data.batch import Batch
-    from ciuic_trainer.data.dataset import Split, TokenSplit
-    from ciuic_trainer.data.mixture import Mixture
-    from ciuic_trainer.data.sampler import build_sample_order
-    from ciuic_trainer.data.sources import LocalFiles
-    from tests.support.samples import read_batch
 
     source = Path(str(training.model.pretrained))
     is_adapter = (source / "adapter_config.json").exists()
     base = PeftConfig.from_pretrained(str(source)).base_model_name_or_path if is_adapter else source
-    model = load_base_model(str(base), is_quantized=training.is_quantized)
+    model = load_base_model(str(base), is_quantized=training.is_quantized, device=device)
     if is_adapter:
         model = PeftModel.from_pretrained(model, source, is_trainable=True)
     elif training.lora is None:
@@ -42,6 +36,21 @@ def train_with_peft(training: Training) -> tuple[list[float], int]:
         layers = [name for name, _ in model.named_modules() if "_proj" in name]
         torch.manual_seed(training.seed)
         model = get_peft_model(model, LoraConfig(r=LORA["rank"], lora_alpha=LORA["alpha"], target_modules=layers))
+    return model
+
+
+def train_with_peft(training: Training) -> tuple[list[float], int]:
+    """Return the losses of a plain loop on the batches of two ranks, and its number of trained parameters."""
+    import torch
+
+    from ciuic_trainer.data.batch import Batch
+    from ciuic_trainer.data.dataset import Split, TokenSplit
+    from ciuic_trainer.data.mixture import Mixture
+    from ciuic_trainer.data.sampler import build_sample_order
+    from ciuic_trainer.data.sources import LocalFiles
+    from tests.support.samples import read_batch
+
+    model = load_trained_model(training)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     groups = [
         {

@@ -2,9 +2,11 @@
 
 import json
 from pathlib import Path
+from typing import NamedTuple
 
 from ciuic_api.training.learning_rate import compute_learning_rate
 from ciuic_api.training.spec import Training
+from tests.component.train.peft_reference import load_trained_model
 from tests.support.chat_models import make_messages
 
 # Answers of very different lengths reveal a loss that is normalized per micro-batch or per rank.
@@ -14,15 +16,20 @@ CONVERSATIONS = [
 LINES = "".join(json.dumps({"messages": messages}) + "\n" for messages in CONVERSATIONS)
 
 
+class Curves(NamedTuple):
+    losses: list[float]
+    gradient_norms: list[float]
+
+
 def train_with_plain_loop(
-    training: Training, template: str, dataset: Path, steps: int, total_steps: int
-) -> list[float]:
-    """Return the losses of a loop that runs each conversation separately, with the labels that transformers computes.
+    training: Training, template: str, dataset: Path, steps: int, ranks: int = 2, device: str = "cpu"
+) -> Curves:
+    """Train in fp32 on each conversation separately, with the labels that transformers computes.
 
     The dataset only determines which conversations belong to a step.
     """
     import torch
-    from transformers import AutoModelForCausalLM, AutoTokenizer
+    from transformers import AutoTokenizer
 
     from ciuic_trainer.data.dataset import TOKEN_MASK, Split, TokenSplit
     from ciuic_trainer.data.mixture import Mixture
@@ -30,7 +37,7 @@ def train_with_plain_loop(
     from ciuic_trainer.data.sources import LocalFiles
     from tests.support.samples import read_batch
 
-    model = AutoModelForCausalLM.from_pretrained(training.model.pretrained, dtype=torch.float32)
+    model = load_trained_model(training, device)
     model.get_input_embeddings().padding_idx = None  # The trainer also updates the row of the padding token.
     tokenizer = AutoTokenizer.from_pretrained(training.model.pretrained, chat_template=template)
     encodings = [
@@ -41,9 +48,10 @@ def train_with_plain_loop(
     ]
     split = TokenSplit([LocalFiles(dataset)], Split.TRAIN, training.get_sequence_length())
     order = build_sample_order(split.sizes, training.seed, Mixture())
-    batch_size = 2 * training.get_micro_batch_size() * training.get_micro_steps()
+    batch_size = ranks * training.get_micro_batch_size() * training.get_micro_steps()
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.999), weight_decay=0)
     losses = []
+    gradient_norms = []
     for step in range(steps):
         epoch, number = divmod(step, -(-len(split) // batch_size))
         count = min(batch_size, len(split) - number * batch_size)
@@ -52,14 +60,15 @@ def train_with_plain_loop(
         label_count = sum(int(item["assistant_masks"].sum()) for item in batch)
         losses.append(0.0)
         for item in batch:
-            labels = item["input_ids"].masked_fill(item["assistant_masks"] == 0, -100)
-            logits = model(input_ids=item["input_ids"]).logits[0, :-1].double()  # In fp32, the loss is 2e-5 too low.
+            labels = item["input_ids"].masked_fill(item["assistant_masks"] == 0, -100).to(device)
+            logits = model(input_ids=item["input_ids"].to(device)).logits[0, :-1]
+            logits = logits.double()  # In fp32, the loss is 2e-5 too low.
             loss = torch.nn.functional.cross_entropy(logits, labels[0, 1:], reduction="sum") / label_count
             loss.backward()  # type: ignore[no-untyped-call]
             losses[-1] += loss.item()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        gradient_norms.append(torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0).item())
         rates = training.learning_rate
-        optimizer.param_groups[0]["lr"] = compute_learning_rate(rates, step + 1, total_steps, rates.warmup_steps or 0)
+        optimizer.param_groups[0]["lr"] = compute_learning_rate(rates, step + 1, steps, rates.warmup_steps or 0)
         optimizer.step()
         optimizer.zero_grad()
-    return losses
+    return Curves(losses, gradient_norms)

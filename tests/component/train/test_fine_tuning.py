@@ -93,7 +93,7 @@ def test_losses_match_a_plain_loop(context: ForkServerContext, finished: tuple[J
     template = get_template("llama3", markers=True)
     dataset = running.directory / "datasets/0"
     assert losses == pytest.approx(
-        call(context, train_with_plain_loop, running.resolved, template, dataset, 3, 3), abs=1e-5
+        call(context, train_with_plain_loop, running.resolved, template, dataset, 3).losses, abs=1e-5
     )
 
 

@@ -48,5 +48,5 @@ def test_losses_match_a_plain_loop(context: ForkServerContext, tmp_path: Path, r
         attempt = running.start(1, store=msgspec.json.encode(store).decode())
         assert attempt.wait() == (0, 0), attempt.outputs()
     template, dataset = get_template("llama3", markers=True), running.directory / "datasets/0"
-    expected = call(context, train_with_plain_loop, running.resolved, template, dataset, 3, 3)
+    expected = call(context, train_with_plain_loop, running.resolved, template, dataset, 3).losses
     assert list(attempt.losses().values()) == pytest.approx(expected, abs=1e-5)

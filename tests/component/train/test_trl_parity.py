@@ -106,6 +106,6 @@ def test_losses_match_a_plain_loop(context: ForkServerContext, model: str, refer
         attempt = running.start(1)
         assert attempt.wait() == (0, 0), attempt.outputs()
     marked = (references / "smollm2_training.jinja").read_text()
-    expected = call(context, train_with_plain_loop, running.resolved, marked, tmp_path / "datasets/0", 3, 3)
+    expected = call(context, train_with_plain_loop, running.resolved, marked, tmp_path / "datasets/0", 3).losses
     print("trainer:", attempt.losses(), "plain loop:", expected)
     assert list(attempt.losses().values()) == pytest.approx(expected, abs=1e-5)

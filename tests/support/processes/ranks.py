@@ -151,6 +151,7 @@ class Job:
     memory_every: int | None = 0
     patch: Patch | None = None
     """The default patch for attempts that do not specify one."""
+    accelerator: str = "cpu"
     started: list[Attempt] = field(default_factory=list)
 
     @property
@@ -185,6 +186,7 @@ class Job:
                 "training_file": configuration,
                 "dataset_dir": self.directory / "datasets",
                 "restore": restore,
+                "accelerator": self.accelerator,
                 "checkpoint_every_steps": self.checkpoint_every,
                 "memory_every_steps": self.memory_every,
             }
