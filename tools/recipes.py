@@ -8,8 +8,15 @@ from typing import Any
 import yaml
 
 from ciuic_api.schema import quantity_bytes
-from ciuic_api.training.memory_estimate import GIB, MemoryBudget, estimate_step, resolve_auto_sizes
+from ciuic_api.training.memory_estimate import (
+    GIB,
+    MemoryBudget,
+    estimate_step,
+    resolve_auto_sizes,
+    uses_resident_engine,
+)
 from ciuic_api.training.model import PRESETS, Preset
+from ciuic_api.training.passes import Passes, choose_passes, may_enlarge_passes
 from ciuic_api.training.snapshot_layout import SnapshotSpace
 from ciuic_api.training.spec import Training
 
@@ -81,13 +88,18 @@ class Recipe:
         spec = self.read_job()["spec"]
         ranks = self.nodes * spec["ranksPerNode"]
         limit_bytes = quantity_bytes(spec["resources"]["limits"]["memory"])
+        written = Training.model_validate(spec["training"])
         budget = MemoryBudget(
-            host=self.nodes * limit_bytes // ranks, device=self.gpu_gb * 10**9, snapshots=SnapshotSpace()
+            host=self.nodes * limit_bytes // ranks,
+            device=self.gpu_gb * 10**9,
+            is_resident=uses_resident_engine(written, ranks, is_fp16=False),
+            snapshots=SnapshotSpace(),
         )
-        training = Training.model_validate(spec["training"]).resolve(ranks)
+        training = written.resolve(ranks)
         model = training.model.with_stored_config(CONFIGS[str(training.model.pretrained)])
         training = training.model_copy(update={"model": model})
-        return resolve_auto_sizes(training, ranks, budget, training.get_sequence_length()), ranks, budget
+        passes = choose_passes(training, [ranks], budget, None) if may_enlarge_passes(written, training) else Passes()
+        return resolve_auto_sizes(passes.apply(training), ranks, budget, training.get_sequence_length()), ranks, budget
 
 
 RECIPES = (

@@ -57,7 +57,7 @@ def run_trainer(recipe: Recipe, directory: Path) -> TrainerResult:
     job = _start(recipe, directory, _write_records(directory, recipe.count_step_records(), recipe.record_tokens))
     # DeepSpeed prefetches once it has traced a step.
     _train_on_full_rows(job)
-    passes = len(_train_on_full_rows(job).micro_losses)
+    passes = len(_train_on_full_rows(job).row_losses)
     one_batch = job.training.model_copy(update={"eval": job.training.eval.model_copy(update={"full": True})})
     evaluation = Evaluation(job.samples, one_batch, job.env, job.device)
     steps: list[StepResult] = []
@@ -66,7 +66,7 @@ def run_trainer(recipe: Recipe, directory: Path) -> TrainerResult:
         steps.append(job.train_step())
 
     return TrainerResult(
-        evaluation=measure(lambda: evaluation.loss(job.engine), recipe.record_tokens),
+        evaluation=measure(lambda: evaluation.loss(job.engine.module), recipe.record_tokens),
         step=measure(train_step, recipe.record_tokens),
         digests=measure(lambda: compute_state_digests(job.engine), 0),
         lengths=[job.samples.count_tokens(job.order.sample(index)) for index in range(job.epoch.samples)],

@@ -23,7 +23,7 @@ from ciuic_trainer.optim.guards import (
     StepHealth,
     StepStart,
     build_rollback,
-    find_bad_micro_batches,
+    find_bad_rows,
     is_normal_loss,
     reset_spike_baseline,
     update_guard_state,
@@ -82,7 +82,7 @@ class AnomalyMonitor:
                 train.reduce_on_plateau = reset_loss_history(train.reduce_on_plateau)
                 return reset_spike_baseline(state)
             self._handle_divergence(train, state, result, location)
-        exclusion_limit = max(MAX_EXCLUDED_SAMPLES, BAD_MICRO_BATCHES * max(self._stepper.packer.rank_batch_sizes))
+        exclusion_limit = max(MAX_EXCLUDED_SAMPLES, BAD_MICRO_BATCHES * self._stepper.training.get_micro_batch_size())
         if len(state.excluded_samples) > exclusion_limit:
             message = (
                 f"step {train.step}: more than {exclusion_limit} samples cause non-finite losses;"
@@ -127,28 +127,36 @@ class AnomalyMonitor:
         """Return the samples that caused a non-finite step, mapped to their ranks, and where the first NaN or Inf
         arose."""
         stepper = self._stepper
-        finite = result.micro_losses.isfinite().to(torch.uint8)
-        ranks = gather_from_ranks(finite)
-        micro_batches = [(rank, micro) for rank, flags in enumerate(ranks) for micro in range(len(flags))]
-        bad_batches = [
-            micro_batches[number]
-            for number in find_bad_micro_batches([bool(flag) for flags in ranks for flag in flags])
-        ]
-        samples = {
-            order.sample(position): rank
-            for rank, micro_step in bad_batches
-            for position in result.layout.list_micro_batches(rank)[micro_step].positions
-        }
+        samples = self._find_bad_samples(order, result)
         if result.verdict is StepHealth.GRADIENT_NOT_FINITE:
             gradient = f"the gradient of {result.bad_gradient}"
             scale = stepper.engine.loss_scale
             if scale != 1:
                 gradient += f" under a loss scale of {scale:g} (training.deepspeed.fp16)"
             return samples, gradient
-        part = result.layout.list_micro_batches(stepper.env.rank)[int(finite.argmin())]
+        first_bad = next((index for index, rows in enumerate(result.row_losses) if not rows.isfinite().all()), 0)
+        part = result.layout.list_micro_batches(stepper.env.rank)[first_bad]
         batch = stepper.packer.read(order, part).move(stepper.device.copy_from_host)
-        location = find_nonfinite_output(stepper.engine, batch.model_inputs(), stepper.device.torch)
+        location = find_nonfinite_output(stepper.engine.module, batch.model_inputs(), stepper.device.torch)
         return samples, location or "the loss itself"
+
+    def _find_bad_samples(self, order: SampleOrder, result: StepResult) -> dict[int, int]:
+        """Map the samples in the rows with a non-finite loss to their ranks. The size of a pass does not matter."""
+        env = self._stepper.env
+        rows = [
+            [row for part in result.layout.list_micro_batches(rank) for row in part.rows if row]
+            for rank in range(env.world_size)
+        ]
+        own_flags = [
+            is_finite
+            for part, losses in zip(result.layout.list_micro_batches(env.rank), result.row_losses, strict=True)
+            for row, is_finite in zip(part.rows, losses.isfinite().tolist(), strict=False)
+            if row
+        ]
+        padded = own_flags + [True] * (max(map(len, rows)) - len(own_flags))
+        gathered = gather_from_ranks(torch.tensor(padded, dtype=torch.uint8, device=self._stepper.device.torch))
+        finite = [flags[: len(own)].bool().tolist() for flags, own in zip(gathered, rows, strict=True)]
+        return {order.sample(position): rank for rank, row in find_bad_rows(finite) for position in rows[rank][row]}
 
     def _report_skipped_step(self, step: int, result: StepResult, location: str, bad_samples: list[int]) -> None:
         self._log.record(

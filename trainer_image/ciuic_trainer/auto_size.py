@@ -1,11 +1,11 @@
-"""Chooses the micro-batch size and sequence length for `Auto` settings, and checks that training and snapshots fit in
-memory."""
+"""Chooses the `Auto` sizes and the passes, and checks that training and snapshots fit in memory."""
 
 from collections.abc import Callable, Sequence
 
 from ciuic import progress
 from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.memory_estimate import MemoryBudget, find_memory_error, find_memory_warning, resolve_auto_sizes
+from ciuic_api.training.passes import Passes, choose_passes
 from ciuic_api.training.snapshot_layout import REPLICA_BUFFERS, SnapshotLayout
 from ciuic_api.training.spec import ActivationCheckpointing, Training
 from ciuic_store.snapshots.memory_tier import REPLICAS, MemoryTier
@@ -20,10 +20,12 @@ def fit_to_memory(
     env: RankEnv,
     available: MemoryBudget,
     warn: Callable[[str], None],
-) -> Training:
+    saved: Passes | None,
+) -> tuple[Training, Passes]:
     """Replace `Auto` sizes with values that fit in memory, and warn on rank 0 if the estimate is still too high.
 
-    Raises ConfigurationError if the training state alone does not fit.
+    The passes are at most the `saved` ones, if these are given. Raises ConfigurationError if the training state alone
+    does not fit.
     """
     if env.has_lacked_memory and training.activation_checkpointing is not ActivationCheckpointing.DISABLED:
         training = training.model_copy(update={"activation_checkpointing": ActivationCheckpointing.ALWAYS})
@@ -44,7 +46,8 @@ def fit_to_memory(
     if env.rank == 0 and (message := find_memory_warning(smallest, env.min_world_size, available)):
         warn(message)
     training = training.model_copy(update={"sequence_length": smallest.sequence_length})
-    return resolve_auto_sizes(training, env.world_size, available, longest)
+    passes = choose_passes(training, (env.min_world_size, env.full_world_size), available, saved)
+    return resolve_auto_sizes(passes.apply(training), env.world_size, available, longest), passes
 
 
 def free_snapshot_memory(env: RankEnv, layout: SnapshotLayout) -> None:

@@ -11,10 +11,9 @@ import torch
 
 from ciuic_api.training.spec import Training
 from ciuic_trainer.data.batch import Batch
-from ciuic_trainer.engine.adapter import Engine
 from ciuic_trainer.engine.device import Device, gather_from_ranks
 from ciuic_trainer.metrics.compute_timer import ComputeTimer
-from ciuic_trainer.model.build import compute_loss_sum
+from ciuic_trainer.model.build import compute_losses
 
 SPEED_LEVELS = 16
 """Speeds are rounded to this many levels, so that identical devices get equal batch sizes despite timing noise."""
@@ -23,19 +22,21 @@ _PASSES = 9
 
 
 @torch.no_grad()
-def measure_rank_speeds(engine: Engine, compute_timer: ComputeTimer, training: Training, device: Device) -> list[int]:
+def measure_rank_speeds(
+    model: torch.nn.Module, compute_timer: ComputeTimer, training: Training, device: Device
+) -> list[int]:
     """Return each rank's relative speed, from 1 to SPEED_LEVELS. All ranks must call this."""
     shape = training.get_micro_batch_size(), training.get_sequence_length() + 1
     generator = torch.Generator().manual_seed(training.seed)
     tokens = torch.randint(training.model.dimensions().vocabulary_size, shape, generator=generator).to(device.torch)
     seconds = []
-    engine.eval()
+    model.eval()
     for _ in range(_PASSES):
         with compute_timer.measure():
-            loss = compute_loss_sum(engine, Batch.from_tokens(tokens))
+            loss = compute_losses(model, Batch.from_tokens(tokens)).total
         float(loss)  # Synchronize with the device.
         seconds.append(compute_timer.seconds())
-    engine.train()
+    model.train()
     local_seconds = torch.tensor([statistics.median(seconds[1:])], device=device.torch)
     ranks = gather_from_ranks(local_seconds)
     fastest = min(float(duration) for duration in ranks)

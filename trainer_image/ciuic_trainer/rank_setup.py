@@ -20,13 +20,14 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_cpu import count_usable_cpus
 from ciuic_api.installation import INSTALL_FOR_CUDA_12, INSTALL_FOR_DRIVER
-from ciuic_api.training.memory_estimate import MemoryBudget, estimate_file_bytes
+from ciuic_api.training.memory_estimate import MemoryBudget, estimate_file_bytes, uses_resident_engine
 from ciuic_api.training.snapshot_layout import SnapshotSpace
 from ciuic_api.training.spec import Training
 from ciuic_store.snapshots.disk import measure_disk_room
 from ciuic_trainer.engine.device import Device, find_vendor
 from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.kernels.varlen_attention import has_kernel
+from ciuic_trainer.model.precision import choose_precision
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """The collective timeout is a last resort for unmonitored ranks. The watchdog detects hangs earlier, within 90
@@ -35,6 +36,12 @@ NODE_MEMORY_FRACTION = 0.9
 """Snapshots fill the node's memory only up to this share, so that the kubelet does not evict a pod that has no
 limit."""
 _ARCHITECTURE = re.compile(r"(sm|compute)_(\d+)(\d)")
+
+
+def is_resident(device: Device, env: RankEnv, training: Training) -> bool:
+    """Return whether a job uses the resident engine on this device, whose precision may fall back to fp16."""
+    is_fp16 = choose_precision(training, device).dtype == torch.float16
+    return uses_resident_engine(training, env.full_world_size, is_fp16=is_fp16)
 
 
 def measure_available_memory(device: Device, env: RankEnv, training: Training) -> MemoryBudget:
@@ -69,6 +76,7 @@ def measure_available_memory(device: Device, env: RankEnv, training: Training) -
         device=None if device.is_cpu else total,
         device_in_use=total - free,
         dense_mask=not (device.has_varlen_attention and has_kernel()),
+        is_resident=is_resident(device, env, training),
         snapshots=snapshots,
     )
 

@@ -1,4 +1,4 @@
-"""Runs one optimizer step on all ranks: a forward and backward pass per micro-batch, then the update.
+"""Runs one optimizer step on all ranks: a forward and backward pass for each batch of rows, then the update.
 
 The host must stay ahead of the device, so nothing here reads from it before the last backward pass has been queued.
 Copies to the device go through `Device.copy_from_host`, because `torch.tensor(..., device=...)` waits for all queued
@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
 import torch
 import torch.distributed
@@ -21,14 +23,14 @@ from ciuic_trainer.checkpoints.schedule import SaveVote
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.data.packing import Packer, StepLayout
 from ciuic_trainer.data.sampler import SampleOrder
-from ciuic_trainer.engine.adapter import Engine
+from ciuic_trainer.engine.base import Engine
 from ciuic_trainer.engine.device import Device
-from ciuic_trainer.kernels.chunked_loss import announce_loss_factor
+from ciuic_trainer.kernels.chunked_loss import Losses, announce_loss_factor
 from ciuic_trainer.metrics.compute_timer import ComputeTimer
-from ciuic_trainer.model.build import compute_loss_sum
+from ciuic_trainer.model.build import compute_losses
 from ciuic_trainer.model.moe_balance import ExpertBalance, ExpertLoad
 from ciuic_trainer.optim.guards import StepHealth
-from ciuic_trainer.optim.step_hook import OptimizerStepHook
+from ciuic_trainer.optim.nonfinite import find_nonfinite_gradient
 from ciuic_trainer.recomputation import Recomputation
 
 StepClassifier = Callable[[float, float], StepHealth]
@@ -47,12 +49,12 @@ class StepResult:
     saves: SaveVote
     """The saves for which all ranks have voted."""
     micro_steps: int
-    """The number of micro-steps at the job's full size. A shrunk elastic job runs more, and packed records may need
-    fewer."""
+    """The number of micro-steps at the job's full size. A shrunk elastic job runs more passes. Packed records and
+    passes that fill a GPU need fewer."""
     layout: StepLayout
     recomputed_layers: int
-    micro_losses: torch.Tensor
-    """The token-summed loss of each of this rank's micro-batches, of shape (micro-batches,)."""
+    row_losses: list[torch.Tensor]
+    """The token-summed loss of each row, of shape (rows,), for each of this rank's passes."""
     bad_gradient: str | None
     """The first parameter whose gradient was not finite."""
     load: ExpertLoad | None
@@ -66,6 +68,12 @@ class StepResult:
         return self.verdict is StepHealth.GOOD
 
 
+class _Update(NamedTuple):
+    verdict: StepHealth
+    gradient_norm: float
+    bad_gradient: str | None
+
+
 @dataclass(frozen=True, kw_only=True)
 class Stepper:
     """Holds everything that an optimizer step needs.
@@ -74,7 +82,6 @@ class Stepper:
     """
 
     engine: Engine
-    step_hook: OptimizerStepHook
     compute_timer: ComputeTimer
     balance: ExpertBalance
     packer: Packer
@@ -98,11 +105,11 @@ class Stepper:
         labels = self._count_labels(batches, layout)
 
         recomputed_layers = self.recomputation.prepare_step(layout.largest_pass)
-        micro_losses = self._accumulate_gradients(batches, layout, labels)
+        loss_sum, row_losses = self._accumulate_gradients(batches, layout, labels)
 
         # One collective sums the loss and the votes, so all ranks stop or save after the same step.
         votes = (self.stop_requested(), *self.vote_on_saves())
-        sums = torch.stack((micro_losses.sum(), *map(self._build_scalar, votes)))
+        sums = torch.stack((loss_sum, *map(self._build_scalar, votes)))
         torch.distributed.all_reduce(sums)
         mean = sums[0] / labels
         load = self.balance.reduce_load()
@@ -110,58 +117,72 @@ class Stepper:
         self.progress.set_compute_seconds(self.compute_timer.record_step(data_seconds / len(batches)))
 
         # Clip the gradients and update the weights, unless the step is rejected.
-        self.step_hook.step(lambda norm: classify(mean_loss, norm))
-        self.balance.update(applied=self.step_hook.verdict is StepHealth.GOOD)
+        update = self._update(partial(classify, mean_loss))
+        self.balance.update(applied=update.verdict is StepHealth.GOOD)
         # This read must follow the update: DeepSpeed gathers the next weights on a stream that does not wait for it.
         _, stops, snapshots, uploads = sums.tolist()
         return StepResult(
             loss=mean_loss,
-            gradient_norm=self.step_hook.norm,
-            verdict=self.step_hook.verdict,
+            gradient_norm=update.gradient_norm,
+            verdict=update.verdict,
             stop=stops > 0,
             saves=SaveVote(snapshots == self.env.world_size, uploads == self.env.world_size),
             micro_steps=math.ceil(samples / self.samples_per_step(1)),
             layout=layout,
             recomputed_layers=recomputed_layers,
-            micro_losses=micro_losses,
-            bad_gradient=self.step_hook.bad_gradient,
+            row_losses=row_losses,
+            bad_gradient=update.bad_gradient,
             load=load,
             data_seconds=data_seconds,
         )
 
-    def _accumulate_gradients(self, batches: Sequence[Batch], layout: StepLayout, labels: torch.Tensor) -> torch.Tensor:
-        """Run a forward and a backward pass for each micro-batch, and return their token-summed losses."""
+    def _accumulate_gradients(
+        self, batches: Sequence[Batch], layout: StepLayout, labels: torch.Tensor
+    ) -> tuple[torch.Tensor, list[torch.Tensor]]:
+        """Run a forward and a backward pass for each batch. Return the summed loss, and `StepResult.row_losses`."""
         # The balance loss is a sum over all tokens, including those without a label.
         balance_weight = labels / layout.tokens
         # ZeRO averages over ranks, so this scale gives the gradient of the mean loss over all labels of the step.
         scale = self._build_scalar(self.env.world_size) / labels
-        announce_loss_factor(self.engine, scale)
-        micro_losses = torch.zeros(len(batches), device=self.device.torch)
+        announce_loss_factor(self.engine.module, scale * self.engine.loss_scale)
+        losses = []
         parts = layout.list_micro_batches(self.env.rank)
         for micro_step, batch in enumerate(batches):
             loss = self._forward(batch, has_samples=any(parts[micro_step].rows), is_timed=micro_step == 0)
-            objective = (loss + balance_weight * self.balance.take_loss()) * scale
+            objective = (loss.total + balance_weight * self.balance.take_loss()) * scale
             self.engine.backward(objective, last=micro_step == len(batches) - 1)
-            micro_losses[micro_step] = loss.detach()
+            losses.append(loss._replace(total=loss.total.detach()))
             self.progress.micro_step(micro_step + 1)
-        return micro_losses
+        return torch.stack([loss.total for loss in losses]).sum(), [loss.rows for loss in losses]
 
-    def _forward(self, batch: Batch, *, has_samples: bool, is_timed: bool) -> torch.Tensor:
-        """Return a micro-batch's token-summed loss.
+    def _update(self, classify: Callable[[float], StepHealth]) -> _Update:
+        bad_gradient = None
 
-        One without samples only lets this rank take part in the collectives.
-        """
+        def accept(norm: float) -> bool:
+            nonlocal bad_gradient
+            if not math.isfinite(norm):  # The gradients are gone after the update.
+                bad_gradient = find_nonfinite_gradient(self.engine, self.device.torch)
+            return classify(norm) is StepHealth.GOOD
+
+        outcome = self.engine.update(accept)
+        verdict = classify(outcome.gradient_norm)
+        if outcome.has_overflowed and verdict is not StepHealth.LOSS_NOT_FINITE:
+            verdict = StepHealth.OVERFLOW
+        return _Update(verdict, outcome.gradient_norm, bad_gradient)
+
+    def _forward(self, batch: Batch, *, has_samples: bool, is_timed: bool) -> Losses:
+        """Return a batch's losses. One without samples only lets this rank take part in the collectives."""
         on_device = batch.move(self.device.copy_from_host)
         with ExitStack() as observers:
             if has_samples:
                 observers.enter_context(self.balance.forward(on_device.padding))
             if is_timed:
                 observers.enter_context(self.compute_timer.measure())
-            return compute_loss_sum(self.engine, on_device)
+            return compute_losses(self.engine.module, on_device, self.engine.forward)
 
     def samples_per_step(self, micro_steps: int) -> int:
         """Return the global batch size for a number of micro-steps at the job's full size."""
-        samples = sum(self.packer.rank_batch_sizes) * self.env.full_world_size // self.env.world_size
+        samples = self.training.get_micro_batch_size() * self.env.full_world_size
         return self.training.limit_batch(samples * micro_steps)
 
     def _read_step(self, order: SampleOrder, cursor: int, samples: int) -> tuple[StepLayout, list[Batch]]:
@@ -182,11 +203,11 @@ class Stepper:
     @torch.no_grad()
     def recompute_loss(self, order: SampleOrder, cursor: int, micro_steps: int) -> float:
         """Return the mean loss of an earlier step's samples under the current weights. All ranks must call this."""
-        self.engine.eval()
+        self.engine.module.eval()
         total = torch.zeros((), device=self.device.torch)
         layout, batches = self._read_step(order, cursor, self.samples_per_step(micro_steps))
         for batch in batches:
-            total += compute_loss_sum(self.engine, batch.move(self.device.copy_from_host))
-        self.engine.train()
+            total += compute_losses(self.engine.module, batch.move(self.device.copy_from_host)).total
+        self.engine.module.train()
         torch.distributed.all_reduce(total)
         return float(total) / float(self._count_labels(batches, layout))

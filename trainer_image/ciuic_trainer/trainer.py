@@ -2,7 +2,7 @@
 
 Lifecycle
 ---------
-1. `Trainer()` joins the process group, opens the data, and builds the model and the ZeRO-3 engine.
+1. `Trainer()` joins the process group, opens the data, and builds the model and its engine.
 2. `restore` loads the checkpoint that the operator selected. The agent has already put this rank's shard into the
    memory tier.
 3. `run` repeats a step, an evaluation if one is due, and a snapshot if one is due. The agent uploads the snapshots.
@@ -43,6 +43,7 @@ from ciuic_api.training.accumulation import AccumulationMode, compute_micro_step
 from ciuic_api.training.compatibility import build_compatibility_key, drop_former_defaults
 from ciuic_api.training.defaults import OVERLONG_RECORDS, QUANTIZE
 from ciuic_api.training.memory_estimate import Estimate, estimate_step
+from ciuic_api.training.passes import Passes, describe_shrunk_passes, may_enlarge_passes
 from ciuic_api.training.snapshot_layout import BUFFERS, estimate_shard_bytes
 from ciuic_api.training.spec import RankWeightsMode, Training
 from ciuic_api.wire.messages import WarningReason
@@ -68,6 +69,7 @@ from ciuic_trainer.data.records import describe_overlong_records
 from ciuic_trainer.data.sampler import build_sample_order
 from ciuic_trainer.data.sources import compute_data_digest, require_compatible_sources
 from ciuic_trainer.engine.digest import reduce_digests
+from ciuic_trainer.engine.zero3.config import describe_gathered_weights
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export.completion import CompletionExport
 from ciuic_trainer.metrics.compute_timer import ComputeTimer
@@ -90,11 +92,16 @@ from ciuic_trainer.optim.dynamic_accumulation import (
 from ciuic_trainer.optim.guards import advance_past_skips, apply_rollbacks, classify_step, reset_spike_baseline
 from ciuic_trainer.optim.param_groups import LearningRates, set_learning_rates
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
-from ciuic_trainer.optim.step_hook import OptimizerStepHook
 from ciuic_trainer.preparation.job_data import JobData, open_validation_data
 from ciuic_trainer.pretrained.source import RankModelReader, resolve_model, resolve_new_model
 from ciuic_trainer.pretrained.stop_token import require_trained_stop_token
-from ciuic_trainer.rank_setup import join_process_group, measure_available_memory, open_device, seed_everything
+from ciuic_trainer.rank_setup import (
+    is_resident,
+    join_process_group,
+    measure_available_memory,
+    open_device,
+    seed_everything,
+)
 
 from . import stop_request
 from .anomaly_monitor import AnomalyMonitor
@@ -153,7 +160,7 @@ class Trainer:
         training = self._open_data(training, restored)
         if error := training.find_checkpoint_error(uploads=env.stores_checkpoints):
             raise ConfigurationError(error)
-        self._setup_memory(training)
+        self._setup_memory(training, restored)
         self.export = CompletionExport(self.training, self.pretrained, self.data, env)
         self.export.check_destination(restored)
         if restored is None and env.local_rank == 0:
@@ -163,7 +170,7 @@ class Trainer:
         self._setup_model()
         self._verify_frozen_weights(restored)
         if restored is None and self.pretrained is not None and self.data.stop_token is not None:
-            require_trained_stop_token(self.engine.module, self.data.stop_token, self.pretrained)
+            require_trained_stop_token(self.engine, self.data.stop_token, self.pretrained)
         self._setup_checkpoints()
         self._setup_stepper()
         self._setup_monitoring()
@@ -246,7 +253,7 @@ class Trainer:
         """Compute the held-out loss, report it and track the best value."""
         state = self.state
         with progress.phase(Phase.EVAL):
-            loss = self.evaluation.loss(self.engine)
+            loss = self.evaluation.loss(self.engine.module)
             self.device.empty_cache()
         state.eval_loss = loss
         state.last_eval_step = state.step
@@ -304,11 +311,18 @@ class Trainer:
     def _has_held_out_records(self) -> bool:
         return any(files.manifest.tokens(Split.HELD_OUT) for files in self.sources)
 
-    def _setup_memory(self, training: Training) -> None:
+    def _setup_memory(self, training: Training, restored: RunMetadata | None) -> None:
         """Resolve the `Auto` settings and place the snapshots. This must happen before the model takes any memory."""
         env = self.env
-        budget = measure_available_memory(self.device, self.env, training)
-        self.training: Training = fit_to_memory(training, self.sources, env, budget, partial(self._warn, "MemoryLow"))
+        budget = measure_available_memory(self.device, env, training)
+        saved = Passes.from_defaults(restored.defaults) if restored else None
+        limit = saved if may_enlarge_passes(self.spec, training) and not env.has_lacked_memory else Passes()
+        fitted, self.passes = fit_to_memory(
+            training, self.sources, env, budget, partial(self._warn, "MemoryLow"), limit
+        )
+        self.training: Training = fitted
+        if saved and (note := describe_shrunk_passes(fitted, saved)):
+            self.log.info(f"memory: {note}")
         needed = budget.estimate(self.training, env.world_size)
         self.budget = budget
         with_full_rows = estimate_step(self.training, env.world_size, budget)
@@ -398,10 +412,13 @@ class Trainer:
     def _setup_model(self) -> None:
         model = self.training.model
         precision = choose_precision(self.training, self.device)
+        self.is_resident = is_resident(self.device, self.env, self.training)
         # Loading pretrained weights is limited by storage speed, so it gets the restore timeout.
         phase = Phase.INIT if model.pretrained is None else Phase.RESTORE
         with progress.phase(phase):
-            self.engine = build_engine(self.training, self.device, precision, self.pretrained, self.env.restore is None)
+            self.engine = build_engine(
+                self.training, self.device, precision, self.pretrained, self.env.restore is None, self.is_resident
+            )
         module = self.engine.module
         if self.pretrained is not None and (names := list_parameters_without_gradient(module)):
             self.log.detail(f"model: {len(names)} tensors can get no gradient, so they are frozen, such as {names[0]}")
@@ -410,10 +427,10 @@ class Trainer:
         end_token = self.sources[0].manifest.end_token
         if self.training.document_masking:
             document_mask.isolate_documents(module, end_token)
-            document_mask.require_isolation(self.engine, model, end_token)
+            document_mask.require_isolation(module, self.device.torch, model, end_token)
         else:
             document_mask.join_documents(module)
-        self.kernels = enable_kernels(self.engine, self.training, self.device, self.precision.dtype)
+        self.kernels = enable_kernels(module, self.training, self.device, self.precision.dtype)
 
     def _verify_frozen_weights(self, restored: RunMetadata | None) -> None:
         """Check that the frozen weights are those with which the checkpoint was written. Raises ConfigurationError."""
@@ -431,11 +448,11 @@ class Trainer:
             rate = balance.bias_update_rate
             effect = f"move by {rate:g} in each step" if rate else "stay fixed"
             self.log.detail(f"model: the published router biases {effect}; see training.model.biasUpdateRate")
-        compute_timer = ComputeTimer(self.engine, self.device)
+        compute_timer = ComputeTimer(self.engine.module, self.device, self.env.world_size)
         speeds = None
         if self.training.rank_weights is not None and self.training.rank_weights.mode is RankWeightsMode.AUTO:
             with progress.phase(Phase.RESTORE):  # A later phase would signal that the checkpoint is loaded.
-                speeds = measure_rank_speeds(self.engine, compute_timer, self.training, self.device)
+                speeds = measure_rank_speeds(self.engine.module, compute_timer, self.training, self.device)
         packer = Packer(
             self.samples,
             compute_rank_batch_sizes(self.training, self.env.world_size, speeds),
@@ -444,7 +461,6 @@ class Trainer:
         )
         self.stepper = Stepper(
             engine=self.engine,
-            step_hook=OptimizerStepHook(self.engine, self.device.torch),
             compute_timer=compute_timer,
             balance=balance,
             packer=packer,
@@ -485,6 +501,7 @@ class Trainer:
             export_claim=self.export.claim,
             # The samples and the model depend on these, so the run keeps them even if the job has written them.
             defaults=self.defaults
+            | self.passes.to_defaults()
             | {OVERLONG_RECORDS: self.training.data.overlong_records, QUANTIZE: self.training.is_quantized},
         )
         self.checkpoints: CheckpointManager = CheckpointManager(
@@ -507,7 +524,7 @@ class Trainer:
         self.progress.enter(Phase.COMPILE)
         # This evaluates at step 0, and catches up on an evaluation that a stop request skipped.
         if self._is_evaluation_due(final=False) and self.state.last_eval_step != self.state.step:
-            self.evaluation.loss(self.engine, batches=1)
+            self.evaluation.loss(self.engine.module, batches=1)
             self.evaluate()
             if self.env.restore is not None and self.checkpoints.is_new_best(self.state):
                 update_best_checkpoint(self.state, self.env.restore)
@@ -647,7 +664,8 @@ class Trainer:
     def _log_memory_estimate(self, memory: Estimate) -> None:
         training = self.training
         self.log.detail(
-            f"memory: about {memory}, with micro-batch size {training.get_micro_batch_size()},"
+            f"memory: about {memory}, with {format_count(training.get_pass_rows(), 'row')} per pass,"
+            f" micro-batch size {training.get_micro_batch_size()},"
             f" sequence length {training.get_sequence_length()}"
             f" and activationCheckpointing: {training.activation_checkpointing}"
             f" (full rows recompute {memory.recomputed_layers} of {training.model.dimensions().layers} layers)"
@@ -665,12 +683,13 @@ class Trainer:
             world_size=env.world_size,
             parameters=self.parameter_count,
             trainable_parameters=self.trainable_count,
+            engine=self.engine.name,
             precision=self.precision.name,
             device=self.device.name,
             transformers=transformers.__version__,
             estimated_memory_bytes=self.estimated_memory_bytes,
             peak_flops=self.usage.peak_flops,
-            experts=self.engine.model_config._experts_implementation,
+            experts=self.engine.module.config._experts_implementation,
             kernels=self.kernels.enabled,
             data=self.metadata.data_digest,
             data_order=self.state.order_version,
@@ -682,6 +701,9 @@ class Trainer:
         ranks = format_count(env.world_size, f"{self.device.torch.type} rank")
         write = self.log.info if env.restore else self.log.detail
         write(f"attempt {env.attempt}: {self.parameter_count:,} parameters on {ranks}, {origin}")
+        self.log.detail(f"engine: {self.engine.name}")
+        if not self.is_resident and (note := describe_gathered_weights(self.training, env.world_size)):
+            self.log.detail(f"engine: {note}")
         if self.trainable_count != self.parameter_count:
             kind = "adapter parameters" if self.training.lora else "parameters"
             self.log.detail(f"model: {self.trainable_count:,} {kind} are trained, and the rest is frozen")

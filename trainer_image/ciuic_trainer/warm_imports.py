@@ -4,11 +4,11 @@ import sys
 
 sys.modules["torchao"] = None  # type: ignore[assignment] # This hides it from transformers, which would import it needlessly.
 try:
-    from ciuic_trainer.engine import adapter
+    from ciuic_trainer.engine.zero3 import setup
 
     from . import trainer
 
-    adapter.import_lazy_modules()
+    setup.import_lazy_modules()
 finally:
     del sys.modules["torchao"]
 

@@ -1,6 +1,7 @@
 """Estimates the peak memory of a rank, and chooses the `Auto` sizes and the recomputed layers with which it fits.
 
-The estimate models ZeRO-3. It excludes the internal buffers of collective and vendor libraries.
+The estimate models ZeRO-3, and leaves out its buffers for the resident engine. It excludes the internal buffers of
+collective and vendor libraries.
 """
 
 import math
@@ -38,7 +39,7 @@ ADAPTERS_PER_LAYER = 8
 QUANTIZED_BYTES = 0.516
 """A weight in NF4 has 4 bits, and shares a quantized scale with 63 others."""
 MAX_LOGITS_PER_CHUNK = 2**26
-"""A micro-batch with more logits than this computes its loss in chunks. A chunk takes at most 0.9 GiB in bf16."""
+"""A pass with more logits than this computes its loss in chunks. The smallest chunks take 0.9 GiB in bf16."""
 OWN_DEVICE_BYTES = 2**30
 """The driver and the libraries of one rank take less device memory than this before the model is built."""
 USABLE_DEVICE_FRACTION = 0.9
@@ -127,12 +128,18 @@ class MemoryBudget:
     """The bytes of `device` that the driver, the libraries and other processes have already taken."""
     dense_mask: bool = False
     """Whether the accelerator lacks the variable-length kernel, so that a sliding window needs a mask."""
+    is_resident: bool = False
+    """Whether the job trains without ZeRO-3; see `uses_resident_engine`."""
     snapshots: SnapshotSpace | None = None
     """The other limits on snapshots, or None if the job takes none."""
 
     def estimate(self, training: Training, world_size: int, tokens: int | None = None) -> Estimate:
         """Estimate the peak memory of one rank on this kind of device."""
-        return estimate_memory(training, world_size, cpu=self.cpu, dense_mask=self.dense_mask, tokens=tokens)
+        # A remedy may try other ranks or settings than the job has.
+        is_resident = self.is_resident and uses_resident_engine(training, world_size, is_fp16=False)
+        return estimate_memory(
+            training, world_size, cpu=self.cpu, dense_mask=self.dense_mask, tokens=tokens, is_resident=is_resident
+        )
 
     @property
     def cpu(self) -> bool:
@@ -187,7 +194,13 @@ class MemoryBudget:
 
 
 def estimate_memory(
-    training: Training, world_size: int, *, cpu: bool, dense_mask: bool = False, tokens: int | None = None
+    training: Training,
+    world_size: int,
+    *,
+    cpu: bool,
+    dense_mask: bool = False,
+    tokens: int | None = None,
+    is_resident: bool = False,
 ) -> Estimate:
     """Estimate the peak memory of one rank. The DeepSpeed overrides must already be applied to `training`.
 
@@ -208,7 +221,8 @@ def estimate_memory(
     if zero.zero_hpz_partition_size > 1:
         weights += partitioned // zero.zero_hpz_partition_size * element_bytes
     trainable = training.count_trainable_parameters(model.parameters)
-    if keeps_weights_gathered(training, world_size):  # A single rank uses its frozen weights in place.
+    if keeps_weights_gathered(training, world_size) and not is_resident:
+        # A single rank uses its frozen weights in place.
         weights += (partitioned if world_size > 1 else trainable) * element_bytes
     trained_share = math.ceil(trainable / world_size)
     gradients = trained_share * GRADIENT_BYTES
@@ -237,7 +251,7 @@ def estimate_memory(
     largest_gradient = min(model.largest_weight, trainable)
     reduction_bytes = 4 if config.settings.communication_data_type == "fp32" else 2
     lacks_kernel = training.document_masking and (cpu or dense_mask or is_fp32 or training.deterministic)
-    tokens = tokens or count_micro_batch_tokens(training)
+    tokens = tokens or count_pass_tokens(training)
     peak_parameters, activations, kept_layer = _estimate_pass(
         training, tokens, element_bytes, lacks_kernel=lacks_kernel, cpu=cpu
     )
@@ -254,7 +268,7 @@ def estimate_memory(
         weights=weights,
         gradients=gradients,
         optimizer=optimizer,
-        buckets=(bucket + max(bucket, largest_gradient)) * reduction_bytes,
+        buckets=0 if is_resident else (bucket + max(bucket, largest_gradient)) * reduction_bytes,
         gathered=gathered,
         activations=activations,
         recomputed_layers=model.layers,
@@ -298,7 +312,7 @@ def _estimate_pass(
         # Attention for each document repeats the keys and the values for all heads, and copies its output.
         saved += 3 * element_bytes * tokens * model.query_size
     layer = saved + element_bytes * tokens * model.layer_gradients
-    loss = estimate_logits_bytes(min(tokens * model.vocabulary_size, MAX_LOGITS_PER_CHUNK), element_bytes)
+    loss = estimate_logits_bytes(min(tokens * model.vocabulary_size, count_chunk_logits(training)), element_bytes)
     if training.lora is None and tokens * model.vocabulary_size > MAX_LOGITS_PER_CHUNK:
         loss += embedding * GRADIENT_BYTES  # The head's gradient is summed over the chunks in fp32.
     if layer + 2 * element_bytes * model.layer_parameters > loss + 2 * element_bytes * embedding:
@@ -342,10 +356,15 @@ def _estimate_other_kept_bytes(training: Training, tokens: int, element_bytes: i
     return size_bytes
 
 
-def count_micro_batch_tokens(training: Training) -> int:
-    """Return the number of tokens in the largest micro-batch of any rank."""
+def count_pass_tokens(training: Training) -> int:
+    """Return the number of tokens in the largest pass of any rank."""
     ranks = training.get_rank_weights() or (1,)
-    return max(split_samples(training.get_micro_batch_size() * len(ranks), ranks)) * training.get_sequence_length()
+    return max(split_samples(training.get_pass_rows() * len(ranks), ranks)) * training.get_sequence_length()
+
+
+def count_chunk_logits(training: Training) -> int:
+    """Return the number of logits that the loss computes at a time."""
+    return training.get_chunk_factor() * MAX_LOGITS_PER_CHUNK
 
 
 def estimate_logits_bytes(logits: int, element_bytes: int) -> int:
@@ -355,7 +374,7 @@ def estimate_logits_bytes(logits: int, element_bytes: int) -> int:
 
 def estimate_mask_bytes(training: Training, element_bytes: int) -> int:
     """Return the size of a micro-batch's dense document mask, which exists as booleans and as floats."""
-    return count_micro_batch_tokens(training) * training.get_sequence_length() * (1 + element_bytes)
+    return count_pass_tokens(training) * training.get_sequence_length() * (1 + element_bytes)
 
 
 def split_samples(total: int, weights: Sequence[int]) -> tuple[int, ...]:
@@ -573,6 +592,14 @@ def _fits(training: Training, world_size: int, budget: MemoryBudget) -> bool:
     return not budget.subtract_margin().describe_exceeded_limits(needed.device, needed.on_host)
 
 
+def uses_resident_engine(training: Training, full_world_size: int, *, is_fp16: bool) -> bool:
+    """Return whether a job trains in plain PyTorch instead of with ZeRO-3.
+
+    One rank has nothing to partition. But only DeepSpeed scales an fp16 loss, offloads, and applies its own settings.
+    """
+    return full_world_size == training.expert_parallel == 1 and not is_fp16 and training.deepspeed is None
+
+
 def keeps_weights_gathered(training: Training, world_size: int) -> bool:
     """Return whether each rank holds all weights from one update to the next, instead of gathering each layer."""
     if training.zero().stage < 3:
@@ -587,7 +614,8 @@ def keeps_weights_gathered(training: Training, world_size: int) -> bool:
 def _needs_partitioned_weights(training: Training) -> bool:
     zero = training.zero()
     is_offloaded = zero.offload_param.device is not OffloadDevice.NONE
-    return zero.stage == 3 and (is_offloaded or training.expert_parallel > 1 or zero.zero_hpz_partition_size > 1)
+    is_requested = zero.stage3_param_persistence_threshold is not None or zero.zero_hpz_partition_size > 1
+    return zero.stage == 3 and (is_offloaded or is_requested or training.expert_parallel > 1)
 
 
 def _with_stage_3(training: Training, offloads: dict[str, dict[str, str]]) -> Training:

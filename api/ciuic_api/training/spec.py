@@ -612,14 +612,15 @@ class Training(Schema):
     """The number of samples per rank in one micro-step (forward and backward pass). Without accumulation.steps, it
     changes only the memory and the speed, and a step keeps the default batch size. `Auto` selects the largest size that
     fits in memory, and accumulation.steps then counts each rank's samples per optimizer step. For conversations and
-    prompts, a sample is one record, as in TRL and LLaMA-Factory."""
+    prompts, a sample is one record, as in TRL and LLaMA-Factory. If omitted, a pass on a GPU combines as many
+    micro-batches as fit without recomputing more layers."""
     activation_checkpointing: ActivationCheckpointing | None = None
     """Whether layers are computed again in the backward pass, which saves memory and adds up to a third to the
     computation. With `Disabled`, a rank keeps the activations and gathered weights of all layers. With `Auto`, the free
     memory decides: one rank, or ZeRO stage 1 or 2, recomputes only as many layers as a step needs, and other jobs
     recompute all or none. After an out-of-memory error, all layers are recomputed. If omitted, this is `Auto` for a
-    DeepSeek-V2, V3, Llama, Mistral or Qwen model, and otherwise `Always`. The setting does not affect the results or
-    the checkpoints."""
+    DeepSeek-V2, V3, Llama, Mistral or Qwen model, and otherwise `Always`. Recomputation does not affect the results or
+    the checkpoints. `Always` also limits a pass to one micro-batch, which can change the rounding."""
     document_masking: bool = True
     """If true, tokens attend only to their own document, and position IDs restart at each document. If false, each
     sample is one sequence, as in DeepSeek-V3's pretraining. Records are then not packed."""
@@ -674,6 +675,8 @@ class Training(Schema):
     deepspeed: DeepSpeed | None = None
 
     _batch_size: int | None = None
+    _pass_rows: int = 1
+    _chunk_factor: int = 1
 
     @property
     def kind(self) -> Kind:
@@ -787,6 +790,20 @@ class Training(Schema):
         if self.micro_batch_size == "Auto":
             return 1
         return self.micro_batch_size or int(self.get_defaults()["microBatchSize"])
+
+    def with_passes(self, rows: int, chunk_factor: int) -> Self:
+        """Return the resolved settings with the sizes that `passes.py` has chosen."""
+        training = self.model_copy()
+        training._pass_rows = rows
+        training._chunk_factor = chunk_factor
+        return training
+
+    def get_pass_rows(self) -> int:
+        """Return the most rows that a rank computes in one forward and backward pass."""
+        return max(self._pass_rows, self.get_micro_batch_size())
+
+    def get_chunk_factor(self) -> int:
+        return self._chunk_factor
 
     def get_sequence_length(self) -> int:
         """Return the sequence length in tokens, or the shortest automatic length if `Auto` has not been resolved

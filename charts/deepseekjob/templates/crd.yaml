@@ -707,7 +707,8 @@ spec:
                     description: The number of samples per rank in one micro-step (forward and backward pass). Without accumulation.steps,
                       it changes only the memory and the speed, and a step keeps the default batch size. `Auto` selects the
                       largest size that fits in memory, and accumulation.steps then counts each rank's samples per optimizer
-                      step. For conversations and prompts, a sample is one record, as in TRL and LLaMA-Factory.
+                      step. For conversations and prompts, a sample is one record, as in TRL and LLaMA-Factory. If omitted,
+                      a pass on a GPU combines as many micro-batches as fit without recomputing more layers.
                     minimum: 1
                     maximum: 65536
                     x-kubernetes-validations:
@@ -721,7 +722,8 @@ spec:
                       layers. With `Auto`, the free memory decides: one rank, or ZeRO stage 1 or 2, recomputes only as many
                       layers as a step needs, and other jobs recompute all or none. After an out-of-memory error, all layers
                       are recomputed. If omitted, this is `Auto` for a DeepSeek-V2, V3, Llama, Mistral or Qwen model, and
-                      otherwise `Always`. The setting does not affect the results or the checkpoints.'
+                      otherwise `Always`. Recomputation does not affect the results or the checkpoints. `Always` also limits
+                      a pass to one micro-batch, which can change the rounding.'
                     enum:
                     - Always
                     - Disabled

@@ -1,7 +1,7 @@
 """The self-test on this machine, and a report that is safe to publish.
 
 It takes the path of a real fine-tune with a small random model. A LoRA run survives the faults and exports its adapter,
-and a QLoRA run continues that adapter.
+and a QLoRA run continues that adapter with ZeRO-3.
 """
 
 import json
@@ -130,6 +130,7 @@ class LocalSelfTest(SelfTest):
 
     def _check_qlora(self) -> Result:
         changes = {"model": {"pretrained": str(self._find_export())}, "lora": {"quantize": True}, "steps": QLORA_STEPS}
+        changes["deepspeed"] = {"zero_optimization": {"stage": 3}}  # One rank would otherwise never run DeepSpeed.
         return self._judge_loss(self._run_to_end(self._build_job(f"{NAME}-qlora", changes)))
 
     def _run_to_end(self, job: LocalJob) -> JobSummary:

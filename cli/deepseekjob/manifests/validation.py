@@ -31,8 +31,8 @@ from ciuic_api.spec.job import Accelerator, JobSpec
 from ciuic_api.spec.loader import MAX_FILE_BYTES, TOO_LARGE, load_documents
 from ciuic_api.spec.size_limits import find_size_error
 from ciuic_api.spec.validation import find_pod_errors, find_setting_errors, limit_metadata
-from ciuic_api.training.deepspeed_config import DeepSpeed
-from ciuic_api.training.memory_estimate import estimate_memory, find_model_size_error
+from ciuic_api.training.deepspeed_config import DeepSpeed, Precision
+from ciuic_api.training.memory_estimate import estimate_memory, find_model_size_error, uses_resident_engine
 from ciuic_api.training.model import Preset
 from ciuic_api.training.spec import Training
 from deepseekjob.cluster.kube import PATHS
@@ -249,7 +249,9 @@ def describe_memory(job: Json) -> str | None:
     resolved = spec.training.model_copy(update={"model": model}).resolve(spec.world_size)
     if detail := find_model_size_error(resolved, spec.min_world_size):
         raise ClientError(detail)
-    estimate = estimate_memory(resolved, spec.min_world_size, cpu=spec.accelerator is Accelerator.CPU)
+    is_resident = uses_resident_engine(resolved, spec.world_size, is_fp16=resolved.precision is Precision.FP16)
+    is_cpu = spec.accelerator is Accelerator.CPU
+    estimate = estimate_memory(resolved, spec.min_world_size, cpu=is_cpu, is_resident=is_resident)
     if "Auto" not in (resolved.micro_batch_size, resolved.sequence_length, resolved.activation_checkpointing):
         return f"about {estimate}"
     return f"at least {estimate}; settings that are Auto will grow to use the available memory"

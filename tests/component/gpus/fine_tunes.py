@@ -1,5 +1,6 @@
 """Small fine-tunes on one GPU: one for each way in which the trainer computes."""
 
+from tests.component.train.jobs import ENGINES
 from tests.component.train.lora_settings import LORA
 from tests.component.train.plain_loop import LINES
 from tests.component.train.published_configs import SUPPORTED, build_model
@@ -20,6 +21,7 @@ VARIANTS = {
     "fp8": {"precision": "fp8"},
     "experts": {"auxLossCoefficient": 0},
 }
+CASES = [(variant, engine) for variant in VARIANTS for engine in ENGINES if (variant, engine) != ("fp16", "resident")]
 
 
 def write_model(directory, config, device="cpu"):
@@ -31,7 +33,7 @@ def write_model(directory, config, device="cpu"):
         build_model(config).save_pretrained(directory)
 
 
-def describe_fine_tune(context, directory, variant, lines=LINES, **changes):
+def describe_fine_tune(context, directory, variant, engine, lines=LINES, **changes):
     """Write the model and the data of a variant, and return its `training`."""
     model = directory / "model"
     call(context, write_model, model, WITH_EXPERTS if variant == "experts" else DENSE)
@@ -46,7 +48,7 @@ def describe_fine_tune(context, directory, variant, lines=LINES, **changes):
         "learningRate": {"peak": 3e-3 if "lora" in variant else 3e-4, "warmupSteps": 0},
         "export": {"path": str(directory / "export")},
     }
-    return fields | VARIANTS[variant] | changes
+    return fields | ENGINES[engine] | VARIANTS[variant] | changes
 
 
 def gpu_job(context, directory, fields, **options):

@@ -64,6 +64,8 @@ def models(gpu_context, tmp_path_factory):
         pytest.param("dense", {"lora": {"dropout": 0.1}}, 24, id="lora-24"),
         pytest.param("dense", {"lora": {}}, 80, id="lora-80"),
         pytest.param("dense", {}, 80, id="full-80"),
+        pytest.param("dense", {"deepspeed": {}}, 80, id="full-80-zero3"),
+        pytest.param("dense", {"lora": {}, "deepspeed": {}}, 12, id="lora-12-zero3"),
         pytest.param("experts", {}, 40, id="experts-40"),
     ],
 )

@@ -8,7 +8,8 @@ from functools import partial
 
 import pytest
 
-from tests.component.gpus.fine_tunes import STEPS, TEMPLATE, VARIANTS, describe_fine_tune, finish, gpu_job
+from tests.component.gpus.fine_tunes import CASES, STEPS, TEMPLATE, describe_fine_tune, finish, gpu_job
+from tests.component.train.jobs import ENGINES
 from tests.component.train.patches import with_logits_limit
 from tests.component.train.plain_loop import train_with_plain_loop
 from tests.support import gpus
@@ -20,7 +21,8 @@ pytestmark = pytest.mark.suite("gpu", "frameworks")
 TOLERANCES = {"16 bits": (2**-7, 2**-4), "fp8": (2**-5, 2**-2)}
 """The relative errors of a loss and of a gradient norm. bf16 rounds to 2**-8. FP8 rounds its inputs to 2**-4 and its
 gradients to 2**-3, but in sums of hundreds of terms."""
-CHUNK_LOGITS = 2**14
+CHUNK_LOGITS = 2**11
+"""A pass then has several chunks, even if they grow."""
 OPERATORS = {
     "qlora": {"bitsandbytes::"},
     "fp8": {"aten::_scaled_mm"},
@@ -55,12 +57,12 @@ def describe_kernels():
     return torch.__version__ >= "2.12", torch.cuda.get_device_capability()
 
 
-@pytest.mark.parametrize("variant", VARIANTS)
-def test_trainer_agrees_with_a_plain_loop_and_uses_the_fast_kernels(gpu_context, tmp_path, variant):
+@pytest.mark.parametrize(("variant", "engine"), CASES)
+def test_trainer_agrees_with_a_plain_loop_and_uses_the_fast_kernels(gpu_context, tmp_path, variant, engine):
     has_varlen, capability = call(gpu_context, describe_kernels)
     if variant == "fp8" and capability < (8, 9):
         pytest.skip("this GPU has no FP8")
-    fields = describe_fine_tune(gpu_context, tmp_path, variant)
+    fields = describe_fine_tune(gpu_context, tmp_path, variant, engine)
     patch = partial(with_logits_limit, CHUNK_LOGITS, partial(record_operators, tmp_path / "operators.json"))
     with gpu_job(gpu_context, tmp_path, fields, patch=patch) as running:
         attempt = finish(running.start(1))
@@ -77,6 +79,7 @@ def test_trainer_agrees_with_a_plain_loop_and_uses_the_fast_kernels(gpu_context,
 
     (start,) = attempt.records("start")
     attention = "variable-length attention" if has_varlen else "per-document attention"
+    assert ("ZeRO-3" in start["engine"]) is (engine == "zero3")
     assert start["kernels"] == ["fused AdamW", "chunked loss", attention]
     assert start["precision"] == {"fp16": "float16", "fp8": "bfloat16, fp8"}.get(variant, "bfloat16")
     assert attempt.records("warning") == [] and "could not be compiled" not in attempt.output(0)
@@ -97,10 +100,11 @@ def ask(model, question):
     return output.getvalue(), sys.stderr.getvalue()
 
 
+@pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("variant", ["lora", "qlora", "full"])
-def test_chat_answers_from_the_export(gpu_context, tmp_path, variant):
+def test_chat_answers_from_the_export(gpu_context, tmp_path, variant, engine):
     lines = json.dumps({"messages": make_messages("Who?", "Orca")}) + "\n"
-    fields = describe_fine_tune(gpu_context, tmp_path, variant, lines, steps=24, accumulation={"steps": 1})
+    fields = describe_fine_tune(gpu_context, tmp_path, variant, engine, lines, steps=24, accumulation={"steps": 1})
     with gpu_job(gpu_context, tmp_path, fields) as running:
         finish(running.start(1))
     answer, notes = call(gpu_context, ask, tmp_path / "export", "Who?")

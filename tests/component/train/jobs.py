@@ -20,6 +20,8 @@ from tests.support.shards import open_verified
 
 FULL_STEPS = 40
 WORLD_SIZE = 2
+ENGINES: dict[str, dict[str, Any]] = {"resident": {}, "zero3": {"deepspeed": {}}}
+"""The settings with which a job of one rank gets each engine."""
 PLATEAU = {"windowSteps": 4, "minImprovement": 0.08}
 STAGES = [{"fromStep": 5, "factor": 1.5}, {"fromStep": 15, "factor": 0.5}]
 """The stages take effect before and after the steps at which the test interrupts training."""
@@ -89,12 +91,14 @@ def commit_snapshot(running: Job, checkpoint: CheckpointId, directory: Path) -> 
     config = parse_url(str(directory))
     key = build_compatibility_key(running.training)
     run = CheckpointRepository(open_store(config), config.prefix, compatibility_key=key, job_uid="job")
-    for rank in (0, 1):
+    for rank in range(running.world_size):
         pinned, payload = open_verified(running.tier(rank), checkpoint)
         with pinned:
-            record = ShardRecord(rank=rank, world_size=2, checkpoint=checkpoint, size_bytes=payload.nbytes, crc32s=())
+            record = ShardRecord(
+                rank=rank, world_size=running.world_size, checkpoint=checkpoint, size_bytes=payload.nbytes, crc32s=()
+            )
             run.writer.put_shard(record, MemoryReader(payload))
-    run.writer.commit(checkpoint, [Attempt(attempt=checkpoint.attempt)], 2)
+    run.writer.commit(checkpoint, [Attempt(attempt=checkpoint.attempt)], running.world_size)
 
 
 LIKE_V2_LITE: dict[str, object] = {

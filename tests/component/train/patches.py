@@ -2,7 +2,6 @@
 
 import importlib
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 
@@ -70,15 +69,6 @@ def with_varlen_attention(*patches: Any, ignore_boundaries: bool = False) -> Non
         patch()
 
 
-def as_engine(model: Any) -> Any:
-    """Return as much of an engine as the checks of the kernels need, without DeepSpeed."""
-
-    class PlainEngine(SimpleNamespace):
-        __call__ = model.__call__
-
-    return PlainEngine(module=model, model_config=model.config, device="cpu", eval=model.eval, train=model.train)
-
-
 def after_build(inspect_engine: Any) -> None:
     """Call `inspect_engine(engine)` as soon as the engine is built."""
     trainer: Any = importlib.import_module("ciuic_trainer.trainer")
@@ -122,14 +112,13 @@ def compare_with_pretrained(directory: Path) -> None:
     """Print SAME if the initial weights equal those that transformers loads from the directory, otherwise OTHER."""
 
     def inspect_engine(engine: Any) -> None:
-        import deepspeed
         import torch
         from transformers import AutoModelForCausalLM
 
         expected = AutoModelForCausalLM.from_pretrained(directory, dtype=torch.float32).state_dict()
         mismatched = []
         for name, parameter in engine.module.named_parameters():
-            with deepspeed.zero.GatheredParameters([parameter]):
+            with engine.gathered(parameter):
                 if not torch.equal(parameter.data, expected[name]):
                     mismatched.append(name)
         mismatched += [

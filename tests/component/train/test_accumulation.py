@@ -33,7 +33,7 @@ def compare_with_one_process() -> None:
 
     from ciuic_trainer.data.batch import Batch
     from ciuic_trainer.data.sampler import SampleOrder
-    from ciuic_trainer.model.build import build_model, compute_loss_sum
+    from ciuic_trainer.model.build import build_model, compute_losses
     from ciuic_trainer.model.document_mask import isolate_documents
     from ciuic_trainer.model.moe_balance import compute_balance_loss
     from ciuic_trainer.model.parts import find_biased_routers
@@ -66,7 +66,7 @@ def compare_with_one_process() -> None:
                             compute_balance_loss(router, outputs[0], outputs[2], len(tokens)) / len(outputs[0])
                         )
                     )
-                loss: Any = compute_loss_sum(single, Batch.from_tokens(tokens)) / tokens[:, 1:].numel()
+                loss: Any = compute_losses(single, Batch.from_tokens(tokens)).total / tokens[:, 1:].numel()
                 (loss + BALANCE_FACTOR * sum(imbalances)).backward()
                 expected = {name: parameter.grad for name, parameter in single.named_parameters()}
                 largest = max(float(gradient.abs().max()) for gradient in expected.values())

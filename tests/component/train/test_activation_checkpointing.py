@@ -18,7 +18,6 @@ from ciuic_api.training.memory_estimate import (
 )
 from ciuic_api.training.spec import Lora, Training
 from tests.component.train.jobs import SHORT_RUN, training
-from tests.component.train.patches import as_engine
 from tests.support.chat_models import VOCABULARY_SIZE, get_template, make_messages, write_tokenizer
 from tests.support.processes.ranks import Attempt, call, job
 
@@ -159,7 +158,7 @@ def measure_saved_bytes(settings: Training) -> int:
         layers = select_adapted_layers(model, settings.lora, None)
         inject_adapter_in_model(build_peft_config(settings.lora, layers), model).bfloat16()
     isolate_documents(model, 0)
-    enable_varlen_attention(as_engine(model), use_kernel=False)
+    enable_varlen_attention(model, "cpu", use_kernel=False)
     model.model.norm = model.lm_head = torch.nn.Identity()
     storages = {}
 

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from tests.component.train.patches import as_engine
 from tests.support.processes.ranks import call
 
 END = 0
@@ -66,7 +65,7 @@ def compare_logits(model_type: str, settings: dict[str, Any]) -> tuple[float, st
     isolate_documents(model, END)
     reason = None
     try:
-        enable_varlen_attention(as_engine(model), use_kernel=False)
+        enable_varlen_attention(model, "cpu", use_kernel=False)
     except UnavailableError as error:
         reason = str(error)
     actual = model.eval()(input_ids=torch.cat(documents, dim=1)).logits

@@ -262,7 +262,7 @@ def build_scaler_settings(fp16: dict[str, float]) -> dict[str, float]:
     from deepspeed.runtime.precision_config import DeepSpeedFP16Config
 
     from ciuic_trainer.engine.device import Device
-    from ciuic_trainer.engine_builder import build_deepspeed_config
+    from ciuic_trainer.engine.zero3.config import build_deepspeed_config
 
     fields = Training.model_validate({"steps": 1, "deepspeed": {"fp16": {"enabled": True, **fp16}}}).resolve(2)
     deepspeed_config = build_deepspeed_config(fields, torch.float16, Device(torch.device("cpu"), torch.cpu, "gloo"), 2)
@@ -293,7 +293,7 @@ def scales_after_a_change() -> list[float]:
     import torch
     from deepspeed.runtime.fp16.loss_scaler import CreateLossScaler
 
-    from ciuic_trainer.engine.adapter import get_scaler_state, set_scaler_state
+    from ciuic_trainer.engine.zero3.engine import get_scaler_state, set_scaler_state
 
     def scalers(power: int) -> list[Any]:
         config = {"init_scale": 2.0**power, "scale_window": 9, "min_scale": 1, "delayed_shift": 2}

@@ -148,7 +148,7 @@ def without_fp16() -> tuple[str, bool, tuple[str, ...]]:
     import torch
 
     from ciuic_trainer.engine.device import Device
-    from ciuic_trainer.engine_builder import build_deepspeed_config
+    from ciuic_trainer.engine.zero3.config import build_deepspeed_config
     from ciuic_trainer.model.precision import choose_precision
 
     operators: Any = torch.ops.mkldnn

@@ -14,7 +14,7 @@ from ciuic_api.training.compatibility import build_compatibility_key
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from ciuic_store.backends.s3 import S3Store
 from ciuic_store.repository import CheckpointRepository
-from tests.component.train.jobs import install_shards
+from tests.component.train.jobs import ENGINES, install_shards
 from tests.support.golden_checkpoint import (
     CHECKPOINT,
     NEXT_CURSORS,
@@ -39,11 +39,11 @@ def store(s3: S3Server) -> S3Store:
     return store
 
 
-@pytest.mark.parametrize("world_size", [2, 1], ids=["same world size", "resharded"])
+@pytest.mark.parametrize(("world_size", "engine"), [(2, "zero3"), (1, "zero3"), (1, "resident")])
 def test_training_resumes_at_the_saved_step_and_data_cursor(
-    context: ForkServerContext, store: S3Store, tmp_path: Path, world_size: int
+    context: ForkServerContext, store: S3Store, tmp_path: Path, world_size: int, engine: str
 ) -> None:
-    with job(context, tmp_path, training_spec(world_size), world_size=world_size) as running:
+    with job(context, tmp_path, training_spec(world_size) | ENGINES[engine], world_size=world_size) as running:
         run = CheckpointRepository(store, PREFIX, compatibility_key=build_compatibility_key(running.training))
         snapshots.fetch_checkpoint(
             {rank: running.tier(rank) for rank in range(world_size)}, CHECKPOINT, run, lambda: True

@@ -10,7 +10,7 @@ import pytest
 from ciuic.protocol.records import CheckpointId
 from ciuic_api.training.model import Model
 from tests.component.train.jobs import SHORT_RUN, training
-from tests.component.train.patches import as_engine, with_fp16, with_logits_limit, with_varlen_attention
+from tests.component.train.patches import with_fp16, with_logits_limit, with_varlen_attention
 from tests.support.processes.ranks import call, job
 
 VOCABULARY = 1024
@@ -49,16 +49,15 @@ def compare_gradients(config: dict[str, Any] | None, kernel: str) -> float | str
     labels[:, :7] = -100
 
     def compute_results() -> list[Any]:
-        loss = compute_cross_entropy(model, labels, input_ids=tokens, use_cache=False)
+        loss = compute_cross_entropy(model, partial(model, input_ids=tokens, use_cache=False), labels).total
         return [loss.detach(), *torch.autograd.grad(loss / 7, list(model.parameters()))]
 
-    engine = as_engine(model)
     expected = compute_results()
     try:
         if kernel == "loss":
-            enable_chunked_loss(engine, 5 * VOCABULARY)
+            enable_chunked_loss(model, "cpu", 5 * VOCABULARY)
         else:
-            assert enable_varlen_attention(engine, use_kernel=kernel == "attention") is None
+            assert enable_varlen_attention(model, "cpu", use_kernel=kernel == "attention") is None
     except UnavailableError as error:
         assert all(map(torch.equal, compute_results(), expected)), "a fallback must leave the model unchanged"
         return str(error)
@@ -103,10 +102,10 @@ def count_head_products(is_frozen: bool, is_training: bool) -> list[float]:
     model.model.layers = torch.nn.ModuleList()
     model.lm_head.requires_grad_(not is_frozen)
     tokens = torch.randint(VOCABULARY, (1, 21))
-    expected = compute_cross_entropy(model, tokens, input_ids=tokens, use_cache=False)
-    enable_chunked_loss(as_engine(model), 5 * VOCABULARY)
+    expected = compute_cross_entropy(model, partial(model, input_ids=tokens, use_cache=False), tokens).total
+    enable_chunked_loss(model, "cpu", 5 * VOCABULARY)
     with FlopCounterMode(display=False) as forward, torch.set_grad_enabled(is_training):
-        loss: Any = compute_cross_entropy(model, tokens, input_ids=tokens, use_cache=False)
+        loss: Any = compute_cross_entropy(model, partial(model, input_ids=tokens, use_cache=False), tokens).total
     torch.testing.assert_close(loss, expected)
     with FlopCounterMode(display=False) as backward:
         if is_training:
@@ -142,14 +141,12 @@ def compare_fp16_gradients(head_size: float, loss_scale: float) -> float:
     factor = torch.tensor(1 / tokens.numel())
 
     def compute_gradient() -> Any:
-        loss = compute_cross_entropy(model, tokens, input_ids=tokens, use_cache=False)
+        loss = compute_cross_entropy(model, partial(model, input_ids=tokens, use_cache=False), tokens).total
         return torch.autograd.grad(loss * factor * loss_scale, model.lm_head.weight)[0].float()
 
     expected = compute_gradient()
-    engine = as_engine(model)
-    engine.loss_scale = loss_scale
-    enable_chunked_loss(engine, 32 * VOCABULARY)
-    announce_loss_factor(engine, factor)
+    enable_chunked_loss(model, "cpu", 32 * VOCABULARY)
+    announce_loss_factor(model, factor * loss_scale)
     return float(((compute_gradient() - expected).abs() / expected.abs().clamp(min=1e-4)).max())
 
 
@@ -251,7 +248,7 @@ def choose_backends() -> list[str]:
     before = choose()
     model = build_model(build_transformers_config(Model(), 64))
     isolate_documents(model, END)
-    enable_varlen_attention(as_engine(model), use_kernel=False)
+    enable_varlen_attention(model, "cpu", use_kernel=False)
     return [SDPBackend(backend).name for backend in (before, choose())]
 
 

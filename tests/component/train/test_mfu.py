@@ -34,10 +34,7 @@ MODELS: list[dict[str, Any]] = [
 def build(fields: dict[str, Any]) -> Any:
     config = build_transformers_config(Training.model_validate({"model": fields}).model, 8)
     config._attn_implementation = config._experts_implementation = "eager"  # The counter sees all eager products.
-    model = AutoModelForCausalLM.from_config(config)
-    for weight in model.parameters():
-        weight.ds_shape = weight.shape
-    return model
+    return AutoModelForCausalLM.from_config(config)
 
 
 @pytest.mark.parametrize("is_trained", [True, False])

@@ -14,7 +14,7 @@ from ciuic_api.training.model import Model, ScoringFunc
 from ciuic_api.training.spec import Training
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.data.dataset import DOCUMENT_START, NO_LOSS
-from ciuic_trainer.model.build import build_model, build_transformers_config, compute_loss_sum
+from ciuic_trainer.model.build import build_model, build_transformers_config, compute_losses
 from ciuic_trainer.model.moe_balance import ExpertBalance, compute_balance_loss
 from ciuic_trainer.model.parts import find_biased_routers
 
@@ -88,7 +88,7 @@ def test_builtin_auxiliary_loss_of_other_models_is_used() -> None:
     balance = ExpertBalance(model, training, torch.device("cpu"))
     tokens = torch.randint(64, (SAMPLES, TOKENS + 1))
     with balance.forward():
-        language = compute_loss_sum(model, Batch.from_tokens(tokens))
+        language = compute_losses(model, Batch.from_tokens(tokens)).total
     expected = model(input_ids=tokens[:, :-1], labels=tokens[:, :-1], shift_labels=tokens[:, 1:].contiguous()).loss
     actual = (language + balance.take_loss()) / (SAMPLES * TOKENS)
     assert actual.item() == pytest.approx(expected.item(), rel=1e-5) and actual > language / (SAMPLES * TOKENS) + 0.1
@@ -133,7 +133,7 @@ def test_bias_update_counts_each_token_once(recomputed: bool) -> None:
         for _ in range(2):
             runs.clear()
             with balance.forward():
-                loss: Any = compute_loss_sum(model, Batch.from_tokens(torch.randint(1024, (SAMPLES, TOKENS + 1))))
+                loss: Any = compute_losses(model, Batch.from_tokens(torch.randint(1024, (SAMPLES, TOKENS + 1)))).total
             chosen += torch.bincount(runs[0], minlength=EXPERTS)
             loss.backward()
             assert len(runs) == 1 + recomputed, "recomputation must run the router again"
@@ -181,7 +181,7 @@ def test_padding_changes_neither_the_load_nor_the_balance_loss(scoring_func: Sco
         padding = [1 | DOCUMENT_START | NO_LOSS] + [1 | NO_LOSS] * padding_tokens
         batch = Batch.from_samples(np.array([record + padding]), flagged=True)
         with balance.forward(batch.padding):
-            compute_loss_sum(model, batch)
+            compute_losses(model, batch)
         loss: Any = balance.take_loss()
         loss.backward()
         balance.reduce_load()

@@ -49,9 +49,9 @@ def print_layers() -> None:
             for name, module in engine.module.named_modules()
             if isinstance(module, torch.nn.Linear)
         ]
-        engine.eval()
-        engine(input_ids=torch.zeros(1, 16, dtype=torch.int64), use_cache=False)
-        engine.train()
+        engine.module.eval()
+        engine.module(input_ids=torch.zeros(1, 16, dtype=torch.int64), use_cache=False)
+        engine.module.train()
         for handle in handles:
             handle.remove()
         print("\nLAYERS", json.dumps(actual), flush=True)
@@ -65,15 +65,14 @@ def print_kept_weights() -> None:
     The first steps use each expert implementation. The last step disables activation checkpointing as a control.
     """
     step: Any = importlib.import_module("ciuic_trainer.step")
-    losses = step.compute_loss_sum
+    losses = step.compute_losses
     steps = [0]
 
-    def token_losses(engine: Any, tokens: Any) -> Any:
+    def token_losses(module: Any, *arguments: Any) -> Any:
         import torch
         from torch.multiprocessing import reductions
 
         weak_reference: Any = reductions.StorageWeakRef
-        module = engine.module
         seen = {}
 
         def record_storage(_module: Any, _inputs: Any) -> None:
@@ -86,15 +85,15 @@ def print_kept_weights() -> None:
             module.gradient_checkpointing_disable()
         steps[0] += 1
         handles = [child.register_forward_pre_hook(record_storage) for child in module.model.layers.modules()]
-        loss = losses(engine, tokens)
+        loss = losses(module, *arguments)
         for handle in handles:
             handle.remove()
         kept = sum(size for storage, size in seen.values() if not storage.expired())
-        assert torch.is_grad_enabled() and loss.requires_grad
+        assert torch.is_grad_enabled() and loss.total.requires_grad
         print("\nKEPT", kept / sum(size for _, size in seen.values()), flush=True)
         return loss
 
-    step.compute_loss_sum = token_losses
+    step.compute_losses = token_losses
 
 
 def parse_printed(attempt: Attempt, word: str) -> list[Any]:

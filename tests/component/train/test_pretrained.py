@@ -22,7 +22,7 @@ from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.export import writer
 from ciuic_trainer.export.source_tensors import quantize_fp4
 from ciuic_trainer.model import quantized
-from ciuic_trainer.model.build import build_transformers_config
+from ciuic_trainer.model.build import allocate_weights, build_transformers_config, build_without_matrices
 from ciuic_trainer.model.hf_names import FileTensor
 from ciuic_trainer.model.pretrained import WeightIndex, read_tensors, unpack_fp4
 from ciuic_trainer.model.weight_files import INDEX, LocalWeightFiles, read_headers
@@ -277,8 +277,9 @@ def test_quantized_model_computes_as_one_with_rounded_matrices(tmp_path: Path, m
 
     monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
-    model = quantized.build_without_weights(config).requires_grad_(False)
-    quantized.allocate_other_weights(model, torch.device("cpu"), torch.float32)
+    model = build_without_matrices(config).requires_grad_(False)
+    quantized.remove_quantized_weights(model, torch.device("cpu"), torch.float32)
+    allocate_weights(model, torch.device("cpu"), torch.float32)
     model.load_state_dict(reference.state_dict(), strict=False)  # The model has no place for the matrices.
     quantized.load_quantized_weights(model, LocalWeightFiles("the model", tmp_path), None)
 

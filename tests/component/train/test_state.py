@@ -32,7 +32,6 @@ MAY_DIFFER = {
     r"budget\.host_in_use": "the free memory decides only which layers are recomputed, which changes no result",
     r"data\._saved_locations": "read only while the data is opened",
     r"defaults\.lora\.quantize": "each checkpoint records the resolved value instead",
-    r"stepper\.step_hook\._classify": "guard state from before the previous step",
     r"is_legacy_moe|stepper\.balance\._counts_padding": (
         "a run without padding or published routers stores the old version"
     ),

@@ -56,12 +56,12 @@ def require_same_weights(file: Path) -> None:
     def compare(engine: Any) -> None:
         import torch
 
-        from ciuic_trainer.engine.adapter import local_partition, partition_range
+        from ciuic_trainer.engine.partition import get_partition
 
         expected = torch.load(file)
         for name, parameter in engine.module.named_parameters():
-            start, length = partition_range(parameter)
-            actual = local_partition(parameter)[:length]
+            _, start, length, values = get_partition(parameter)
+            actual = values[:length]
             assert torch.equal(actual, expected[name].flatten()[start : start + length].to(actual)), name
         for name, buffer in engine.module.named_buffers():
             assert name not in expected or torch.equal(buffer, expected[name]), name

@@ -7,7 +7,9 @@ import sys
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
-from tests.component.train.jobs import training
+import pytest
+
+from tests.component.train.jobs import ENGINES, training
 from tests.support.processes.ranks import call
 
 HEAVY = ("torch.", "deepspeed.", "transformers.", "numpy.", "pydantic.")
@@ -24,7 +26,8 @@ def list_late_imports(configuration: Path) -> list[str]:
     return sorted(name for name in set(sys.modules) - before if name.startswith(HEAVY))
 
 
-def test_heavy_modules_are_preloaded(context: ForkServerContext, data: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("engine", ENGINES)
+def test_heavy_modules_are_preloaded(context: ForkServerContext, data: Path, tmp_path: Path, engine: str) -> None:
     configuration = tmp_path / "training.json"
-    configuration.write_text(json.dumps(training(data, steps=2)))
+    configuration.write_text(json.dumps(training(data, steps=2) | ENGINES[engine]))
     assert call(context, list_late_imports, configuration) == []

@@ -1,12 +1,14 @@
 """Injects faults into real ranks. Pass a function as `patch` to Job.start to run it in each rank before training."""
 
 import importlib
+import math
 import os
 import signal
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from ciuic.ipc import fault_injection
 from ciuic.protocol.chaos import Chaos
@@ -17,7 +19,7 @@ POISONED_PARAMETER = "model.layers.1.self_attn.o_proj.weight"
 
 
 def poison_sample(directory: Path, sample: int, exclusion_limit: int | None = None) -> None:
-    """Make one module overflow whenever it processes `sample`.
+    """Make one module overflow in the row of `sample`.
 
     `exclusion_limit` overrides the limit on excluded samples.
     """
@@ -37,13 +39,13 @@ def poison_sample(directory: Path, sample: int, exclusion_limit: int | None = No
         row = TokenSplit([LocalFiles(directory)], Split.TRAIN, training.get_sequence_length())[sample]
         poisoned_tokens = torch.tensor(row[:-1].astype("int64"))
         engine = build(training, *arguments)
-        used = {"now": False}
+        factors = []
 
         def detect_sample(_module: Any, _args: Any, kwargs: Any) -> None:
-            used["now"] = any(torch.equal(tokens, poisoned_tokens) for tokens in kwargs["input_ids"])
+            factors[:] = [math.inf if torch.equal(tokens, poisoned_tokens) else 1 for tokens in kwargs["input_ids"]]
 
         def overflow(_module: Any, _inputs: Any, output: Any) -> Any:
-            return output * float("inf") if used["now"] else output
+            return output * output.new_tensor(factors).view(-1, 1, 1)
 
         engine.module.register_forward_pre_hook(detect_sample, with_kwargs=True)
         engine.module.get_submodule(POISONED_MODULE).register_forward_hook(overflow)
@@ -54,13 +56,17 @@ def poison_sample(directory: Path, sample: int, exclusion_limit: int | None = No
 
 def simulate_faulty_device(rank: int) -> None:
     """Make every loss of one rank NaN, as a faulty device would."""
-    step: Any = importlib.import_module("ciuic_trainer.step")
-    losses = step.compute_loss_sum
+    if int(os.environ["RANK"]) == rank:
+        _scale_losses(math.nan).start()
 
-    def token_losses(*arguments: Any) -> Any:
-        return losses(*arguments) * (float("nan") if int(os.environ["RANK"]) == rank else 1.0)
 
-    step.compute_loss_sum = token_losses
+def _scale_losses(factor: float) -> Any:
+    from ciuic_trainer.step import Losses, compute_losses
+
+    def compute_scaled_losses(*arguments: Any) -> Any:
+        return Losses(*(loss * factor for loss in compute_losses(*arguments)))
+
+    return patch("ciuic_trainer.step.compute_losses", compute_scaled_losses)
 
 
 def inject_at_steps(faults: Mapping[int, str]) -> None:
@@ -102,7 +108,7 @@ def poison_before_saving() -> None:
     save = checkpoints.save
 
     def poisoned(self: Any, *arguments: Any, **options: Any) -> None:
-        _poison_weight(self._engine, self._env.rank)
+        _poison_weight(self._engine, self._env)
         save(self, *arguments, **options)
 
     checkpoints.save = poisoned
@@ -141,21 +147,19 @@ def print_clipped_norms() -> None:
         import torch.distributed
 
         engine = build(training, *arguments)
-        optimizer = engine.wrapped.optimizer
         squares = []
-        clip = optimizer.unscale_and_clip_grads
-        flats = optimizer.fp32_partitioned_groups_flat
 
-        def clipped(number: int, norm: Any) -> None:
-            clip(number, norm)
-            squares.append(flats[number].grad.double().square().sum())
-            if len(squares) == len(flats):
+        def add_squares(optimizer: Any, *_: Any) -> None:
+            """ZeRO-3 calls the optimizer once for each sub-group, and the resident engine once for all."""
+            flats = [flat for group in optimizer.param_groups for flat in group["params"]]
+            squares.extend(flat.grad.double().square().sum() for flat in flats)
+            if len(squares) == len(engine.sub_groups()):
                 total = torch.stack(squares).sum()
                 squares.clear()
                 torch.distributed.all_reduce(total)
                 print(f"\nCLIPPED {float(total.sqrt()):.6f}", flush=True)
 
-        optimizer.unscale_and_clip_grads = clipped
+        engine.optimizer.register_step_pre_hook(add_squares)
         return engine
 
     trainer.build_engine = build_engine
@@ -189,29 +193,19 @@ def _gradient(stepper: Any, factor: float, rank: int | None) -> Iterator[None]:
 
 
 @contextmanager
-def _loss(_stepper: Any) -> Iterator[None]:
-    step: Any = importlib.import_module("ciuic_trainer.step")
-    original = step.compute_loss_sum
-    step.compute_loss_sum = lambda engine, tokens: original(engine, tokens) * 4
-    try:
-        yield
-    finally:
-        step.compute_loss_sum = original
-
-
-@contextmanager
 def _weight(stepper: Any) -> Iterator[None]:
-    _poison_weight(stepper.engine, stepper.env.rank)
+    _poison_weight(stepper.engine, stepper.env)
     yield
 
 
 @contextmanager
 def _large_weights(stepper: Any) -> Iterator[None]:
     """Scale the weights so that they stay finite but the loss spikes."""
-    stepper.engine.wrapped.optimizer.fp32_partitioned_groups_flat[0].data.mul_(30)
+    stepper.engine.sub_groups()[0].master_weights.data.mul_(30)
     parameter = stepper.engine.module.get_parameter(POISONED_PARAMETER)
-    parameter.ds_tensor.data.mul_(30)
-    parameter.data.mul_(30)  # This is empty unless the ranks keep the weights gathered.
+    if hasattr(parameter, "ds_tensor"):
+        parameter.ds_tensor.data.mul_(30)
+    parameter.data.mul_(30)  # With ZeRO-3, this is empty unless the ranks keep the weights gathered.
     yield
 
 
@@ -223,33 +217,36 @@ def _buffer(stepper: Any) -> Iterator[None]:
 
 
 def _chaos(fault: Chaos) -> Any:
-    """Inject a `kubectl deepseek chaos` fault into rank 1."""
+    """Inject a `kubectl deepseek chaos` fault into the last rank."""
 
     @contextmanager
     def inject(stepper: Any) -> Iterator[None]:
-        if stepper.env.rank == 1:
+        if stepper.env.rank == stepper.env.world_size - 1:
             fault_injection.FAULT_HANDLERS[fault]()
         yield
 
     return inject
 
 
-def _poison_weight(engine: Any, rank: int) -> None:
-    """Poison the partition of rank 1, and its copy in each rank that keeps the weights gathered, as an update would."""
+def _poison_weight(engine: Any, env: Any) -> None:
+    """Poison the last rank's partition, and its copy in each rank that has the whole weight, as an update would."""
+    from ciuic_trainer.engine.partition import get_partition
+
     parameter = engine.module.get_parameter(POISONED_PARAMETER)
+    values = get_partition(parameter).values
     if parameter.numel():
-        parameter.data.view(-1)[parameter.ds_tensor.numel()] = float("nan")
-    if rank == 1:
-        engine.wrapped.optimizer.fp32_partitioned_groups_flat[0].data[0] = float("nan")
-        parameter.ds_tensor.data[0] = float("nan")
+        parameter.data.view(-1)[(env.world_size - 1) * len(values)] = math.nan
+    if env.rank == env.world_size - 1:
+        engine.sub_groups()[0].master_weights.data[0] = math.nan
+        values.data[0] = math.nan
 
 
 _FAULTS: dict[str, Any] = {
     "none": _none,
     "stop": _stop,
-    "gradient": lambda stepper: _gradient(stepper, float("nan"), rank=1),
+    "gradient": lambda stepper: _gradient(stepper, math.nan, rank=stepper.env.world_size - 1),
     "large gradient": lambda stepper: _gradient(stepper, 1e4, rank=None),
-    "loss": _loss,
+    "loss": lambda _: _scale_losses(4),
     "weight": _weight,
     "large weights": _large_weights,
     "buffer": _buffer,

@@ -25,7 +25,7 @@ from ciuic_trainer.checkpoints.schedule import SaveSchedule, SaveVote
 from ciuic_trainer.checkpoints.snapshot import Snapshot, get_persistent_buffers, is_state_finite
 from ciuic_trainer.checkpoints.state import TrainState, restore_snapshot, take_snapshot
 from ciuic_trainer.checkpoints.stored import StoredRun
-from ciuic_trainer.engine.adapter import Engine
+from ciuic_trainer.engine.base import Engine
 from ciuic_trainer.engine.device import Device, gather_from_ranks
 from ciuic_trainer.errors import ConfigurationError, DivergedError, RankMismatchError, ResourceError, RestoreError
 from ciuic_trainer.metrics.evaluate import is_better

@@ -3,9 +3,9 @@
 This module defines the content of a shard. A test compares a restored rank with an uninterrupted one, attribute by
 attribute, to catch any state that is missing here.
 
-The tensors are `parameters.<i>`, `exp_avg.<i>` and `exp_avg_sq.<i>` (this rank's flat fp32 partition of ZeRO sub-group
+The tensors are `parameters.<i>`, `exp_avg.<i>` and `exp_avg_sq.<i>` (this rank's flat fp32 partition of sub-group
 i), `buffer.<name>` and `rng.<generator>`. The `layout` section lists the parameters of each sub-group. The grouping may
-differ on restore, because it depends on the learning rate schedule.
+differ on restore, because it depends on the engine and on the learning rate schedule.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ import torch
 from ciuic.tensor_digest import Segment, compute_digest
 from ciuic_store.snapshots.resharding import PARTITIONED, Layout, plan_copies
 from ciuic_store.snapshots.shard_format import ShardCursor, ShardHeader, TensorSpec
-from ciuic_trainer.engine.adapter import Engine, full_shape, partition_range, partition_size
+from ciuic_trainer.engine.base import Engine, Scalars
 from ciuic_trainer.engine.device import Device
 from ciuic_trainer.engine.digest import reduce_digests
+from ciuic_trainer.engine.partition import get_partition
 from ciuic_trainer.errors import DamagedError, IncompatibleCheckpointError, PeerDamagedError
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
@@ -54,12 +55,13 @@ class Snapshot:
 def capture_engine(engine: Engine, device: Device, *, run: dict[str, Any], train: dict[str, Any]) -> Snapshot:
     """Collect this rank's state for a checkpoint. `run` and `train` are stored as given."""
     rng_tensors, rng_state = capture_rng_state(device)
+    scalars = engine.get_scalars()
     state = {
         "run": run,
         "train": train,
-        "engine": engine.counters(),
+        "engine": scalars.counters,
         "optimizer_step": _optimizer_step(engine),
-        "loss_scale": engine.loss_scale_state(),
+        "loss_scale": scalars.loss_scale,
         "layout": _layout(engine),
         "rng": rng_state,
         "digests": compute_state_digests(engine),
@@ -90,8 +92,7 @@ def restore_engine(shard: ShardCursor, engine: Engine, device: Device) -> None:
         buffer.data.copy_(_from_bytes(others[name], buffer.dtype).reshape(buffer.shape))
     for group in engine.sub_groups():
         group.adam_state["step"].fill_(state["optimizer_step"])
-    engine.load_loss_scale_state(state["loss_scale"])
-    engine.load_counters(state["engine"])
+    engine.load_scalars(Scalars(state["engine"], state["loss_scale"]))
     if generators:
         restore_rng_state(state["rng"], others, device)
     restored = compute_state_digests(engine)
@@ -164,7 +165,7 @@ def _optimizer_step(engine: Engine) -> float:
 def _layout(engine: Engine) -> Layout:
     """List the names and shapes of each sub-group's parameters, which locates any element in any shard."""
     return [
-        [[name, list(full_shape(parameter))] for name, parameter in group.parameters.items()]
+        [[name, list(get_partition(parameter).full_shape)] for name, parameter in group.parameters.items()]
         for group in engine.sub_groups()
     ]
 
@@ -177,9 +178,9 @@ def compute_state_digests(engine: Engine, kinds: Sequence[str] = PARTITIONED) ->
         segments = []
         offset = 0
         for name, parameter in group.parameters.items():
-            start, length = partition_range(parameter)
+            _, start, length, values = get_partition(parameter)
             segments.append(Segment(name, offset, start, length))
-            offset += partition_size(parameter)
+            offset += len(values)
         for kind in totals:
             totals[kind] = (totals[kind] + compute_digest(tensors[f"{kind}.{index}"], segments)) % 2**64
     return totals

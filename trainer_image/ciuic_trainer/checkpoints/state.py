@@ -14,7 +14,7 @@ from ciuic_trainer.checkpoints.async_writer import open_restored_shard
 from ciuic_trainer.checkpoints.snapshot import Snapshot, capture_engine, restore_engine
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.sampler import ORDER_VERSION
-from ciuic_trainer.engine.adapter import Engine
+from ciuic_trainer.engine.base import Engine
 from ciuic_trainer.engine.device import Device
 from ciuic_trainer.errors import IncompatibleCheckpointError
 from ciuic_trainer.optim.dynamic_accumulation import AccumulationState

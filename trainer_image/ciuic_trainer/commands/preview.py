@@ -21,6 +21,7 @@ from ciuic_api.names import localize_commands
 from ciuic_api.plurals import format_count
 from ciuic_api.pod_log import DETAIL_PREFIX
 from ciuic_api.training.memory_estimate import MemoryBudget, resolve_auto_sizes
+from ciuic_api.training.passes import Passes
 from ciuic_api.training.spec import ActivationCheckpointing, Training
 from ciuic_api.wire.messages import CONFIGURATION_EXIT_CODE
 from ciuic_trainer import stop_request
@@ -73,7 +74,9 @@ def print_preview(training: Training, env: RankEnv, run_dir: Path | None) -> Non
         budget = measure_available_memory(device, env, training)
         if training.activation_checkpointing is None:  # Show what the job needs, not what it may use to be faster.
             training = training.model_copy(update={"activation_checkpointing": ActivationCheckpointing.ALWAYS})
-        training = fit_to_memory(training, data.sources, env, budget, lambda message: print(f"warning: {message}"))
+        training, _ = fit_to_memory(
+            training, data.sources, env, budget, lambda text: print(f"warning: {text}"), Passes()
+        )
         print(f"memory: about {budget.estimate(training, world_size)}")
         require_room(training, find_export(training, pretrained), pretrained, env, run_dir)
     elif training.sequence_length == "Auto":

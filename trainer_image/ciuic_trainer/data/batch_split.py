@@ -13,13 +13,13 @@ from ciuic_trainer.errors import ConfigurationError
 
 
 def compute_rank_batch_sizes(training: Training, world_size: int, speeds: Sequence[int] | None) -> tuple[int, ...]:
-    """Return each rank's micro-batch size. `speeds` holds the measurements for training.rankWeights, if any."""
+    """Return each rank's rows per pass. `speeds` holds the measurements for training.rankWeights, if any."""
     weights = speeds or training.get_rank_weights() or (1,) * world_size
     if len(weights) != world_size:
         raise ConfigurationError(
             f"training.rankWeights.values has {len(weights)} numbers; give one for each of {world_size} ranks"
         )
-    return split_samples(training.get_micro_batch_size() * world_size, weights)
+    return split_samples(training.get_pass_rows() * world_size, weights)
 
 
 @dataclass(frozen=True)

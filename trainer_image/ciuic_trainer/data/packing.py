@@ -6,7 +6,7 @@ from the record index.
 
 Records go into as few rows as hold them, so a step of short records needs fewer passes than `accumulation.steps`. The
 rows are filled evenly, because all ranks wait for the longest one. A row never has more than `sequenceLength` tokens,
-and a micro-batch never has more than `microBatchSize` rows, which is what the memory estimate assumes.
+and a micro-batch never has more rows than the memory estimate assumes for a pass.
 """
 
 import heapq

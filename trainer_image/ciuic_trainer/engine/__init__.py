@@ -1,1 +1,1 @@
-"""The typed interfaces to a rank's accelerator and its DeepSpeed engine."""
+"""The two engines that hold the weights and update them, and the device on which they run."""

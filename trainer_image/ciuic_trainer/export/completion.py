@@ -16,9 +16,10 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.training.spec import EXPORT_DIRECTORY, EXPORT_PROVENANCE, RUN_SCHEME, Export, ExportFormat, Training
 from ciuic_store.manifest import RunMetadata
 from ciuic_trainer.checkpoints.snapshot import compute_state_digests, get_persistent_buffers
-from ciuic_trainer.engine.adapter import Engine, full_shape, partition_size
+from ciuic_trainer.engine.base import Engine
 from ciuic_trainer.engine.device import Device
 from ciuic_trainer.engine.digest import reduce_digests
+from ciuic_trainer.engine.partition import get_partition
 from ciuic_trainer.errors import ConfigurationError, ResourceError
 from ciuic_trainer.metrics.log import Log
 from ciuic_trainer.model.pretrained_config import read_stored_config
@@ -149,8 +150,8 @@ def _list_weights(engine: Engine, dtype: torch.dtype, device: Device) -> Iterato
     for group in engine.sub_groups():
         offset = 0
         for name, parameter in group.parameters.items():
-            partition = group.master_weights.detach()[offset : offset + partition_size(parameter)]
-            shape = full_shape(parameter)
+            shape, _, _, values = get_partition(parameter)
+            partition = group.master_weights.detach()[offset : offset + len(values)]
             gather = partial(_gather, partition, math.prod(shape), dtype, device)
             yield Weight(name, shape, dtype, gather, partial(gather, keep=False))
             offset += len(partition)

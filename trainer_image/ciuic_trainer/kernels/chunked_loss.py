@@ -5,28 +5,35 @@ gradients are computed right after its loss, so its logits are needed only once,
 gradients on. Tied embeddings need no special handling.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from typing import Any
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import torch
 from torch.nn.functional import nll_loss
 
 from ciuic_trainer.data.batch import IGNORED_LABEL
-from ciuic_trainer.engine.adapter import Engine, TensorFunction
+from ciuic_trainer.engine.base import TensorFunction
 
 from .checks import UnavailableError, require_close
 
-_ATTRIBUTE = "ciuic_chunked_loss"
+_ATTRIBUTE = "ciuic_loss_head"
 _PROBE_TOKENS = 4
 _PROBE_RANGE = 64.0
 """The magnitude of the test logits. It is large enough to reveal soft capping."""
 
 
-@dataclass(frozen=True)
+class Losses(NamedTuple):
+    """The cross-entropy of a batch in nats, in fp32."""
+
+    total: torch.Tensor
+    """The sum over all labels, as a scalar."""
+    rows: torch.Tensor
+    """The sum for each row, of shape (samples,). It has no gradient."""
+
+
+@dataclass
 class _ChunkedLoss:
-    head: torch.nn.Linear
     project: TensorFunction
     """The original forward method of the head, which runs without hooks."""
     transform: TensorFunction
@@ -73,65 +80,127 @@ def compute_losses_and_gradient(
     return losses.squeeze(1), torch.mul(probabilities, has_label * factor / totals, out=logits.detach())
 
 
-def compute_cross_entropy(model: Any, labels: torch.Tensor, **inputs: Any) -> torch.Tensor:
-    """Run a model or an engine on `inputs`, and return the summed cross-entropy in nats as an fp32 scalar.
+class _LossHead:
+    """Replaces the forward method of a model's output head, which is unchanged outside of `compute`.
 
-    `labels` has shape (samples, length) and holds the target of each position, or -100 for a position without a loss.
+    Create it after the engine, whose hooks must be there first.
     """
-    module = model.module if isinstance(model, Engine) else model
-    chunked: _ChunkedLoss | None = getattr(module, _ATTRIBUTE, None)
-    if chunked is None:
-        return compute_token_losses(model(**inputs).logits.flatten(0, 1), labels.flatten()).sum()
 
-    targets = labels.flatten()
+    def __init__(self, model: Any) -> None:
+        self.head = model.get_output_embeddings()
+        self.project: TensorFunction = self.head.forward
+        self.chunked: _ChunkedLoss | None = None
+        self._targets: torch.Tensor | None = None
+        self._labeled: torch.Tensor | None = None
+        self._chunked_losses: list[torch.Tensor] = []
+        """The running pass adds the loss of each token, and then their sum."""
+        self.head.forward = self._run_head
+        # ZeRO's hooks attach its backward pass to a module's output. They must have run on the head, but not yet on the
+        # model.
+        self.head.register_forward_hook(self._keep_sum)
+        model.register_forward_hook(self._return_sum, prepend=True)
 
-    def compute_loss(hidden: torch.Tensor) -> torch.Tensor:
+    def compute(
+        self, run: Callable[[], Any], targets: torch.Tensor, labeled: torch.Tensor | None
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Run the model, and return the summed loss and the loss of each target."""
+        self._targets = targets
+        self._labeled = labeled
+        try:
+            logits = run().logits
+            if self.chunked is not None:
+                return logits.squeeze(), self._chunked_losses[0]
+            losses = compute_token_losses(logits.flatten(0, 1), targets)
+            return losses.sum(), losses
+        finally:
+            self._targets = self._labeled = None
+            self._chunked_losses.clear()
+
+    def _run_head(self, hidden: torch.Tensor) -> torch.Tensor:
+        # Prompts and padding need no logits. The output head can be a fifth of a small model's work.
+        if self._labeled is not None:
+            hidden = hidden.flatten(0, 1).index_select(0, self._labeled).unsqueeze(0)
+        chunked = self.chunked
+        targets = self._targets
+        if chunked is None or targets is None:
+            return self.project(hidden)
         hidden = hidden.flatten(0, 1)
         if torch.is_grad_enabled():
-            parameters = [parameter for parameter in chunked.head.parameters() if parameter.requires_grad]
-            total: torch.Tensor = _LossSum.apply(chunked, hidden, targets, *parameters)  # type: ignore[no-untyped-call, unused-ignore]
+            parameters = [parameter for parameter in self.head.parameters() if parameter.requires_grad]
+            losses = torch.empty_like(targets, dtype=torch.float32)
+            total: torch.Tensor = _LossSum.apply(chunked, hidden, targets, losses, *parameters)  # type: ignore[no-untyped-call, unused-ignore]
         else:
             chunks = chunked.list_chunks(len(targets))
-            losses = [compute_token_losses(chunked.compute_logits(hidden[rows]), targets[rows]) for rows in chunks]
-            total = torch.cat(losses).sum()
+            parts = [compute_token_losses(chunked.compute_logits(hidden[rows]), targets[rows]) for rows in chunks]
+            losses = torch.cat(parts)
+            total = losses.sum()
+        self._chunked_losses.append(losses)
         return total.view(1, 1, 1)
 
-    with _replace_forward(chunked.head, compute_loss), _bypass_transform(module, chunked.head):
-        loss: torch.Tensor = model(**inputs).logits
-    return loss.squeeze()
+    def _keep_sum(self, _head: Any, _inputs: Any, output: torch.Tensor) -> None:
+        if self._chunked_losses:
+            self._chunked_losses.append(output)
+
+    def _return_sum(self, _model: Any, _inputs: Any, output: Any) -> None:
+        """Undo the model's scaling or capping of the logits, which the chunks have already applied."""
+        if self._chunked_losses:
+            _, output.logits = self._chunked_losses
 
 
-def announce_loss_factor(engine: Engine, factor: torch.Tensor) -> None:
-    """Say by which positive fp32 scalar the following summed losses are multiplied before `Engine.backward`.
+def _ensure_loss_head(model: Any) -> _LossHead:
+    if _ATTRIBUTE not in vars(model):
+        setattr(model, _ATTRIBUTE, _LossHead(model))
+    loss_head: _LossHead = getattr(model, _ATTRIBUTE)
+    return loss_head
+
+
+def compute_cross_entropy(
+    model: Any, run: Callable[[], Any], labels: torch.Tensor, labeled: torch.Tensor | None = None
+) -> Losses:
+    """Return the losses of the forward pass of `model` that `run` makes.
+
+    `labels` has shape (samples, length) and holds the target of each position, or -100 for a position without a loss.
+    `labeled` has the indices of the flattened positions that need logits, or is None for all.
+    """
+    targets = labels.flatten() if labeled is None else labels.flatten().index_select(0, labeled)
+    total, losses = _ensure_loss_head(model).compute(run, targets, labeled)
+    losses = losses.detach()
+    if labeled is not None:
+        losses = losses.new_zeros(labels.numel()).index_copy_(0, labeled, losses)
+    return Losses(total, losses.view(labels.shape).sum(dim=1))
+
+
+def announce_loss_factor(model: Any, factor: torch.Tensor) -> None:
+    """Say by which positive fp32 scalar the following summed losses are multiplied, including the loss scale.
 
     The gradients are right for any other factor too. But in fp16, they must be computed at their final size, or loss
     scaling could not keep them from overflowing and underflowing.
     """
-    if (chunked := getattr(engine.module, _ATTRIBUTE, None)) is not None:
-        setattr(engine.module, _ATTRIBUTE, replace(chunked, expected_gradient=factor * engine.loss_scale))
+    if (chunked := _ensure_loss_head(model).chunked) is not None:
+        chunked.expected_gradient = factor
 
 
 @torch.no_grad()
-def enable_chunked_loss(engine: Engine, max_logits: int) -> None:
+def enable_chunked_loss(model: Any, device: torch.device, max_logits: int) -> None:
     """Limit the loss to `max_logits` logits at a time. All ranks must call this.
 
     Raises UnavailableError if the model changes the output of its head in a way that the chunks would not reproduce.
     """
-    head = engine.module.get_output_embeddings()  # type: ignore[operator]
+    loss_head = _ensure_loss_head(model)
+    head = loss_head.head
     if not isinstance(head, torch.nn.Linear):
         raise UnavailableError("the model's output head is not a linear layer")
-    test_logits = torch.linspace(-_PROBE_RANGE, _PROBE_RANGE, _PROBE_TOKENS * head.out_features, device=engine.device)
+    test_logits = torch.linspace(-_PROBE_RANGE, _PROBE_RANGE, _PROBE_TOKENS * head.out_features, device=device)
     test_logits = test_logits.view(1, _PROBE_TOKENS, -1)
-    engine.eval()
-    with _replace_forward(head, lambda _hidden: test_logits.clone()):
-        tokens = torch.ones(1, _PROBE_TOKENS, dtype=torch.int64, device=engine.device)
-        expected = engine(input_ids=tokens, use_cache=False).logits
-    engine.train()
-    transform = _build_transform(engine.model_config.get_text_config())
+    model.eval()
+    with head.register_forward_hook(lambda *_: test_logits.clone()):
+        tokens = torch.ones(1, _PROBE_TOKENS, dtype=torch.int64, device=device)
+        expected = model(input_ids=tokens, use_cache=False).logits
+    model.train()
+    transform = _build_transform(model.config.get_text_config())
     require_close("logits", transform(test_logits), expected, tolerance=1e-5)
     chunk_tokens = max(1, max_logits // head.out_features)
-    chunked = _ChunkedLoss(head, head.forward, transform, chunk_tokens, torch.ones((), device=engine.device))
-    setattr(engine.module, _ATTRIBUTE, chunked)
+    loss_head.chunked = _ChunkedLoss(loss_head.project, transform, chunk_tokens, torch.ones((), device=device))
 
 
 def _build_transform(config: Any) -> TensorFunction:
@@ -153,41 +222,18 @@ def _build_transform(config: Any) -> TensorFunction:
     return transform
 
 
-@contextmanager
-def _replace_forward(head: Any, forward: Callable[[torch.Tensor], torch.Tensor]) -> Iterator[None]:
-    original = head.forward
-    head.forward = forward
-    try:
-        yield
-    finally:
-        head.forward = original
-
-
-@contextmanager
-def _bypass_transform(model: torch.nn.Module, head: torch.nn.Module) -> Iterator[None]:
-    """Make the model return the unchanged output of its head as `logits`."""
-    outputs: list[torch.Tensor] = []
-
-    def replace_logits(_model: Any, _inputs: Any, output: Any) -> None:
-        (output.logits,) = outputs
-
-    # ZeRO's hooks attach its backward pass to a module's output. They must have run on the head, but not yet on the
-    # model.
-    with (
-        head.register_forward_hook(lambda _head, _inputs, output: outputs.append(output)),
-        model.register_forward_hook(replace_logits, prepend=True),
-    ):
-        yield
-
-
 class _LossSum(torch.autograd.Function):
-    """Maps hidden states of shape (tokens, hidden_size) to their summed loss, as an fp32 scalar."""
+    """Maps hidden states of shape (tokens, hidden_size) to their summed loss in fp32, and fills in `losses`."""
 
     @staticmethod
     def forward(
-        context: Any, loss: _ChunkedLoss, hidden: torch.Tensor, labels: torch.Tensor, *parameters: torch.Tensor
+        context: Any,
+        loss: _ChunkedLoss,
+        hidden: torch.Tensor,
+        labels: torch.Tensor,
+        losses: torch.Tensor,
+        *parameters: torch.Tensor,
     ) -> torch.Tensor:
-        losses = torch.empty_like(labels, dtype=torch.float32)
         hidden_gradient = torch.empty_like(hidden)
         sums = [torch.zeros_like(parameter, dtype=torch.float32) for parameter in parameters]
 
@@ -211,4 +257,4 @@ class _LossSum(torch.autograd.Function):
         expected_gradient, *gradients = context.saved_tensors
         correction = gradient / expected_gradient
         hidden_gradient, *parameter_gradients = (tensor.mul_(correction) for tensor in gradients)
-        return None, hidden_gradient, None, *parameter_gradients
+        return None, hidden_gradient, None, None, *parameter_gradients

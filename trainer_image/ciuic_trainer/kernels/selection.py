@@ -1,7 +1,7 @@
 """Enables the fast implementations that suit a job, and describes each fallback to a reference implementation."""
 
 from functools import cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -9,7 +9,6 @@ from ciuic.protocol.units import format_bytes
 from ciuic_api.training import memory_estimate
 from ciuic_api.training.deepspeed_config import OffloadDevice
 from ciuic_api.training.spec import Training
-from ciuic_trainer.engine.adapter import Engine
 from ciuic_trainer.engine.device import Device
 from ciuic_trainer.kernels.checks import UnavailableError, describe_failure, require_close
 from ciuic_trainer.kernels.chunked_loss import enable_chunked_loss
@@ -57,7 +56,7 @@ def find_optimizer_problem(training: Training, device: Device) -> str | None:
     return find_fused_adamw_problem(torch.device("cpu") if is_offloaded else device.torch)
 
 
-def enable_kernels(engine: Engine, training: Training, device: Device, dtype: torch.dtype) -> Kernels:
+def enable_kernels(model: Any, training: Training, device: Device, dtype: torch.dtype) -> Kernels:
     """Check and enable the fast implementations. All ranks must call this, after document masking has been set up."""
     kernels = Kernels([], [])
     if problem := find_optimizer_problem(training, device):
@@ -65,10 +64,10 @@ def enable_kernels(engine: Engine, training: Training, device: Device, dtype: to
     else:
         kernels.enabled.append("fused AdamW")
 
-    logits = memory_estimate.count_micro_batch_tokens(training) * training.model.dimensions().vocabulary_size
+    logits = memory_estimate.count_pass_tokens(training) * training.model.dimensions().vocabulary_size
     if logits > memory_estimate.MAX_LOGITS_PER_CHUNK:
         try:
-            enable_chunked_loss(engine, memory_estimate.MAX_LOGITS_PER_CHUNK)
+            enable_chunked_loss(model, device.torch, memory_estimate.count_chunk_logits(training))
             kernels.enabled.append("chunked loss")
         except UnavailableError as error:
             size = format_bytes(memory_estimate.estimate_logits_bytes(logits, dtype.itemsize))
@@ -78,16 +77,16 @@ def enable_kernels(engine: Engine, training: Training, device: Device, dtype: to
             )
 
     if training.document_masking:
-        _enable_attention(engine, training, device, dtype, kernels)
+        _enable_attention(model, training, device, dtype, kernels)
     return kernels
 
 
-def _enable_attention(engine: Engine, training: Training, device: Device, dtype: torch.dtype, kernels: Kernels) -> None:
+def _enable_attention(model: Any, training: Training, device: Device, dtype: torch.dtype, kernels: Kernels) -> None:
     """Add the fastest attention to `kernels`. Only a job that could use the variable-length kernel gets a warning."""
     # The kernel needs 16-bit inputs, and its backward pass is not deterministic with every backend.
     use_kernel = device.has_varlen_attention and has_kernel() and dtype.itemsize == 2 and not training.deterministic
     try:
-        problem = enable_varlen_attention(engine, use_kernel=use_kernel)
+        problem = enable_varlen_attention(model, device.torch, use_kernel=use_kernel)
     except UnavailableError as error:
         if use_kernel:
             size = format_bytes(memory_estimate.estimate_mask_bytes(training, dtype.itemsize))

@@ -17,7 +17,6 @@ from torch.nn.functional import pad, scaled_dot_product_attention
 from transformers import AttentionInterface
 
 from ciuic_trainer.data.batch import Documents
-from ciuic_trainer.engine.adapter import Engine
 
 from .checks import UnavailableError, describe_failure, require_close
 
@@ -46,30 +45,30 @@ class _Layout(NamedTuple):
     has_window: bool
 
 
-def enable_varlen_attention(engine: Engine, *, use_kernel: bool) -> str | None:
+def enable_varlen_attention(model: Any, device: torch.device, *, use_kernel: bool) -> str | None:
     """Switch the model to variable-length attention. All ranks must call this, after position IDs have been set up.
 
     An implementation must reproduce the outputs and gradients of masked attention for each kind of layer in the model.
     If the kernel does not, each document gets its own call, and the reason is returned. Raises UnavailableError, and
     leaves the model unchanged, if that is not possible either.
     """
-    config = engine.model_config
-    _require_plain_attention(engine.module, config.get_text_config())
+    config = model.config
+    _require_plain_attention(model, config.get_text_config())
     original = config._attn_implementation
-    hook = engine.module.register_forward_pre_hook(_add_document_boundaries, with_kwargs=True)
+    hook = model.register_forward_pre_hook(_add_document_boundaries, with_kwargs=True)
     kernel_problem = None
     try:
-        layouts = _record_layouts(engine)
+        layouts = _record_layouts(model, device)
         # PyTorch prefers cuDNN from Hopper on. Its backward pass takes memory as if every document were as long as the
         # longest, which can be tens of GiB, and it builds a plan for each new shape.
         torch.backends.cuda.enable_cudnn_sdp(False)
         try:
-            _register_checked(layouts, engine.device, use_kernel=use_kernel)
+            _register_checked(layouts, device, use_kernel=use_kernel)
         except UnavailableError as error:
             if not use_kernel:
                 raise
             kernel_problem = str(error)
-            _register_checked(layouts, engine.device, use_kernel=False)
+            _register_checked(layouts, device, use_kernel=False)
     except UnavailableError:
         hook.remove()
         config._attn_implementation = original
@@ -85,9 +84,8 @@ def _register_checked(layouts: Sequence[_Layout], device: torch.device, *, use_k
 
 
 def uses_varlen_attention(model: Any) -> bool:
-    """Return whether a model or an engine has been switched to variable-length attention."""
-    config = model.model_config if isinstance(model, Engine) else model.config
-    return bool(config._attn_implementation == IMPLEMENTATION)
+    """Return whether a model has been switched to variable-length attention."""
+    return bool(model.config._attn_implementation == IMPLEMENTATION)
 
 
 def has_kernel() -> bool:
@@ -204,7 +202,7 @@ def _require_plain_attention(model: Any, config: Any) -> None:
 
 
 @torch.no_grad()
-def _record_layouts(engine: Engine) -> list[_Layout]:
+def _record_layouts(model: Any, device: torch.device) -> list[_Layout]:
     """Run the model once, and return the distinct arguments with which it calls the attention function."""
     layouts: list[_Layout] = []
     windows: dict[torch.nn.Module, bool] = {}  # Some models run a layer several times.
@@ -222,11 +220,11 @@ def _record_layouts(engine: Engine) -> list[_Layout]:
         return value.new_zeros(samples, length, heads, value.shape[3]), None
 
     AttentionInterface.register(_RECORDER, record)
-    engine.model_config._attn_implementation = _RECORDER
-    engine.eval()
-    engine(input_ids=torch.ones(1, 4, dtype=torch.int64, device=engine.device), use_cache=False)
-    engine.train()
-    if sum(windows.values()) != _count_sliding_layers(engine.model_config.get_text_config(), len(windows)):
+    model.config._attn_implementation = _RECORDER
+    model.eval()
+    model(input_ids=torch.ones(1, 4, dtype=torch.int64, device=device), use_cache=False)
+    model.train()
+    if sum(windows.values()) != _count_sliding_layers(model.config.get_text_config(), len(windows)):
         problems.append("the model applies its sliding window by a mask")
     if problems or not layouts:
         raise UnavailableError(next(iter(problems), "the model has its own attention function"))

@@ -13,16 +13,21 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ciuic_trainer.engine.adapter import EXPERT_SLICES_ATTRIBUTE, Engine
 from ciuic_trainer.engine.device import Device
+from ciuic_trainer.engine.partition import EXPERT_SLICES_ATTRIBUTE
 
 WINDOW_STEPS = 16
 """The reported compute time is the median over this many steps, which filters out outliers."""
 MIN_STEPS = 5
 
 
+def _computes_locally(module: Any) -> bool:
+    owner = getattr(module, "base_layer", module)  # An adapted layer does not call its parts.
+    return any(not hasattr(parameter, EXPERT_SLICES_ATTRIBUTE) for parameter in owner.parameters(recurse=False))
+
+
 class ComputeTimer:
-    def __init__(self, engine: Engine, device: Device) -> None:
+    def __init__(self, model: Any, device: Device, world_size: int) -> None:
         """Register timing hooks.
 
         DeepSpeed's hooks must be installed first, so that parameter gathering is not timed.
@@ -32,11 +37,10 @@ class ComputeTimer:
         self._starts: list[Any] = []
         self._spans: list[tuple[Any, Any]] = []
         self._steps: deque[float] = deque(maxlen=WINDOW_STEPS)
-        for module in engine.module.modules():
-            owner = getattr(module, "base_layer", module)  # An adapted layer does not call its parts.
-            if any(not hasattr(parameter, EXPERT_SLICES_ATTRIBUTE) for parameter in owner.parameters(recurse=False)):
-                module.register_forward_pre_hook(self._begin)
-                module.register_forward_hook(self._end, prepend=True)
+        # A single rank waits for nobody, so one span replaces hundreds.
+        for module in filter(_computes_locally, model.modules()) if world_size > 1 else [model]:
+            module.register_forward_pre_hook(self._begin)
+            module.register_forward_hook(self._end, prepend=True)
 
     @contextmanager
     def measure(self) -> Iterator[None]:

@@ -15,9 +15,8 @@ from ciuic_trainer.data.dataset import TokenSplit
 from ciuic_trainer.data.mixture import Mixture
 from ciuic_trainer.data.packing import MicroBatch, Packer
 from ciuic_trainer.data.sampler import build_sample_order
-from ciuic_trainer.engine.adapter import Engine
 from ciuic_trainer.engine.device import Device
-from ciuic_trainer.model.build import compute_loss_sum
+from ciuic_trainer.model.build import compute_losses
 
 PACKED_RECORDS = 4096
 """An evaluation packs this many records at a time."""
@@ -46,7 +45,9 @@ class Evaluation:
         self._device = device
         self.samples = samples
         """The number of evaluation samples. The order is fixed, so an equal count means the same samples."""
-        self._packer = Packer(split, (micro_batch,) * env.world_size, shares_rows=training.document_masking)
+        self._packer = Packer(
+            split, (training.get_pass_rows(),) * env.world_size, shares_rows=training.document_masking
+        )
 
     def _list_micro_batches(self) -> Iterator[MicroBatch]:
         count = PACKED_RECORDS if self._packer.split.records else self.samples
@@ -55,19 +56,19 @@ class Evaluation:
             yield from layout.list_micro_batches(self._env.rank)
 
     @torch.no_grad()
-    def loss(self, engine: Engine, batches: int | None = None) -> float:
+    def loss(self, model: torch.nn.Module, batches: int | None = None) -> float:
         """Return the held-out loss in nats per token, optionally on the first `batches` only.
 
         All ranks must call this.
         """
-        engine.eval()
+        model.eval()
         sums = torch.zeros(2, device=self._device.torch)
         for number, part in enumerate(itertools.islice(self._list_micro_batches(), batches)):
             if number > 0:  # A full evaluation can take longer than the hang timeout.
                 progress.heartbeat()
             batch = self._packer.read(self._order, part)
-            sums[0] += compute_loss_sum(engine, batch.move(self._device.copy_from_host))
+            sums[0] += compute_losses(model, batch.move(self._device.copy_from_host)).total
             sums[1] += batch.count_labels()
-        engine.train()
+        model.train()
         torch.distributed.all_reduce(sums)
         return float((sums[0] / sums[1]).item())

@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
-from ciuic_trainer.engine.adapter import full_shape
 from ciuic_trainer.engine.device import Device
+from ciuic_trainer.engine.partition import get_partition
 from ciuic_trainer.model.parts import count_quantized_weights
 
 STATM_PATH = Path("/proc/self/statm")
@@ -68,7 +68,7 @@ def count_flops_per_token(model: Any) -> float:
         if isinstance(module, torch.nn.Embedding):
             continue
         for weight in module.parameters(recurse=False):
-            rows, *other_sizes = full_shape(weight)
+            rows, *other_sizes = get_partition(weight).full_shape
             if active_experts and name.endswith(".experts"):  # The experts are stacked in the first dimension.
                 rows = active_experts
             flops += rows * math.prod(other_sizes) * (6 if weight.requires_grad else 4)

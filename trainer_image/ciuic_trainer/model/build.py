@@ -1,12 +1,12 @@
-"""Builds the causal language model of `spec.training.model` with transformers.
+"""Builds the causal language model of `spec.training.model` with transformers, and runs it on a batch."""
 
-It is built inside zero.Init, so every parameter is partitioned as soon as it exists.
-"""
-
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch.nn.modules.module import register_module_parameter_registration_hook
 from transformers import AutoConfig, AutoModelForCausalLM
 from transformers.modeling_layers import GradientCheckpointingLayer
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING
@@ -19,7 +19,7 @@ from ciuic_api.training.compatibility import encode_sizes
 from ciuic_api.training.model import INITIALIZER_RANGES, Architecture, Model, Preset, ScoringFunc
 from ciuic_trainer.data.batch import Batch
 from ciuic_trainer.errors import ConfigurationError
-from ciuic_trainer.kernels.chunked_loss import compute_cross_entropy
+from ciuic_trainer.kernels.chunked_loss import Losses, compute_cross_entropy
 from ciuic_trainer.kernels.varlen_attention import uses_varlen_attention
 
 from .parts import find_biased_routers
@@ -109,6 +109,33 @@ def build_model(config: Any) -> Any:
     return model
 
 
+def build_without_matrices(config: Any) -> Any:
+    """Build a model whose vectors and buffers have their values in fp32, and whose matrices take no memory."""
+
+    def replace_matrix(_module: Any, _name: str, parameter: torch.nn.Parameter) -> torch.nn.Parameter | None:
+        if parameter.dim() < 2 or parameter.is_meta:  # A tied weight is registered twice.
+            return None
+        return torch.nn.Parameter(parameter.to("meta"), parameter.requires_grad)
+
+    config.dtype = torch.float32
+    with register_module_parameter_registration_hook(replace_matrix):  # type: ignore[arg-type]
+        return build_model(config)
+
+
+def allocate_weights(model: Any, device: torch.device, dtype: torch.dtype) -> None:
+    """Move a result of `build_without_matrices` to a device. Its matrices get uninitialized memory."""
+    allocated: dict[torch.nn.Parameter, torch.nn.Parameter] = {}
+    for module in model.modules():
+        for name, parameter in module.named_parameters(recurse=False):
+            if parameter not in allocated:  # A tied weight appears twice.
+                values = torch.empty_like(parameter, device=device, dtype=dtype)
+                if not parameter.is_meta:
+                    values.copy_(parameter.detach())
+                allocated[parameter] = torch.nn.Parameter(values, parameter.requires_grad)
+            setattr(module, name, allocated[parameter])
+    model.to(device)
+
+
 def layer_classes(model: Any) -> list[type]:
     """Return the layer classes that activation checkpointing recomputes as a unit."""
     return sorted(
@@ -169,18 +196,10 @@ def _has_gradient(experts: torch.nn.Module, expert: int) -> bool:
     return any(weight.grad is not None and weight.grad[expert].any() for weight in experts.parameters())
 
 
-def compute_loss_sum(model: Any, batch: Batch) -> torch.Tensor:
-    """Return the cross-entropy in nats, summed over the batch's labels, as an fp32 scalar."""
+def compute_losses(model: Any, batch: Batch, forward: Callable[..., Any] | None = None) -> Losses:
+    """Return the cross-entropy of a batch. A pass with gradients must give its engine's `forward`."""
     inputs = batch.model_inputs()
     if batch.documents is not None and uses_varlen_attention(model):
         inputs |= batch.documents._asdict()
-    if batch.labeled is None:
-        return compute_cross_entropy(model, batch.labels, **inputs, use_cache=False)
-
-    # Prompts and padding need no logits. The output head can be a fifth of a small model's work.
-    def select_labeled(tensor: Any) -> Any:
-        return tensor.flatten(0, 1).index_select(0, batch.labeled).unsqueeze(0)
-
-    head = getattr(model, "module", model).get_output_embeddings()
-    with head.register_forward_pre_hook(lambda _head, arguments: select_labeled(*arguments), prepend=True):
-        return compute_cross_entropy(model, select_labeled(batch.labels), **inputs, use_cache=False)
+    run = partial(forward or model, **inputs, use_cache=False)
+    return compute_cross_entropy(model, run, batch.labels, batch.labeled)

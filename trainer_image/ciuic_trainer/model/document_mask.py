@@ -16,7 +16,6 @@ from transformers.models.deepseek_v3.configuration_deepseek_v3 import DeepseekV3
 
 from ciuic_api.training.model import Model
 from ciuic_trainer.data.batch import compute_position_ids
-from ciuic_trainer.engine.adapter import Engine
 from ciuic_trainer.errors import ConfigurationError, describe_trl_command
 
 from .parts import find_compressed_attention
@@ -87,13 +86,13 @@ def join_documents(model: torch.nn.Module) -> None:
 
 
 @torch.no_grad()
-def require_isolation(engine: Engine, model: Model, end_token: int) -> None:
+def require_isolation(module: Any, device: torch.device, model: Model, end_token: int) -> None:
     """Raise ConfigurationError on all ranks if the model's logits for a document depend on the preceding document.
 
     The check runs one document after two different prefixes, with and without an end token between them. DeepSeek
     models skip it to restart faster, because the test suite covers them.
     """
-    config = engine.model_config
+    config = module.config
     if type(config) in (DeepseekV2Config, DeepseekV3Config):
         return
     vocabulary = model.dimensions().vocabulary_size
@@ -103,9 +102,9 @@ def require_isolation(engine: Engine, model: Model, end_token: int) -> None:
     rows = torch.stack([torch.cat((prefix, document)) for prefix in (first, second, first, second)])
     rows[:, PROBE_TOKENS - 1] = torch.tensor([0, 0, 1, 1])
     tokens = (rows + end_token) % vocabulary  # Only 0 maps to the end token.
-    engine.eval()
-    logits = engine(input_ids=tokens.to(engine.device), use_cache=False).logits[:, PROBE_TOKENS:].float()
-    engine.train()
+    module.eval()
+    logits = module(input_ids=tokens.to(device), use_cache=False).logits[:, PROBE_TOKENS:].float()
+    module.train()
     changes = (logits[0::2] - logits[1::2]).abs().mean(dim=(1, 2))
     torch.distributed.all_reduce(changes)
     with_boundary, without_boundary = changes.tolist()

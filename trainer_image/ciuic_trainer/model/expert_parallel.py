@@ -8,13 +8,15 @@ parallelism, so checkpoints, digests and initial values are the same.
 """
 
 import gc
+import math
 from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed
 
-from ciuic_trainer.engine.adapter import EXPERT_SLICES_ATTRIBUTE, ExpertGroups, gathered_shape
+from ciuic_trainer.engine.partition import EXPERT_SLICES_ATTRIBUTE, get_partition
+from ciuic_trainer.engine.zero3.setup import ExpertGroups
 from ciuic_trainer.errors import ConfigurationError
 
 from .parts import find_experts
@@ -37,13 +39,13 @@ def distribute_experts(model: Any, size: int) -> None:
                 f"training.expertParallel is {size}, which does not divide the {module.num_experts} experts; change one"
             )
         for weight, full_weight in list(module.named_parameters(recurse=False)):
-            elements = gathered_shape(full_weight).numel()
+            experts, *shape = get_partition(full_weight).full_shape
+            elements = experts * math.prod(shape)
             if elements % ranks:
                 raise ConfigurationError(
                     f"training.expertParallel: {weight} has {elements} elements, which {ranks} ranks cannot share"
                     " equally; use a number of ranks that is a power of two"
                 )
-            experts, *shape = gathered_shape(full_weight)
             local_weight = torch.nn.Parameter(
                 torch.empty(experts // size, *shape, dtype=full_weight.dtype, device=full_weight.device),
                 requires_grad=full_weight.requires_grad,

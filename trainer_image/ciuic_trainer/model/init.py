@@ -1,7 +1,7 @@
 """Initializes the model's parameters and verifies the result.
 
-zero.Init leaves the fused expert weights uninitialized. Here, each value depends only on the seed, parameter name and
-element index, so each rank fills only its own partition and every world size produces the same model.
+Each value depends only on the seed, parameter name and element index, so each rank fills only its own partition, and
+every engine and world size produces the same model.
 """
 
 import hashlib
@@ -12,7 +12,7 @@ from typing import Any
 import torch
 import torch.distributed
 
-from ciuic_trainer.engine.adapter import full_shape, gathered_shape, local_partition, partition_range
+from ciuic_trainer.engine.partition import get_partition
 from ciuic_trainer.errors import TrainerError
 
 STANDARD_DEVIATION = 0.02
@@ -32,24 +32,17 @@ def get_init_std(model: Any) -> float:
 def is_norm_scale(name: str, parameter: Any) -> bool:
     """Return whether a parameter is the scale of a normalization layer, which keeps its default of all ones or all
     zeros."""
-    return len(gathered_shape(parameter)) == 1 and not name.endswith("bias")
-
-
-def unify_dtypes(model: Any) -> None:
-    """Undo casts that a constructor applied to partitioned parameters, because ZeRO-3 gathers all of them in one
-    dtype."""
-    for parameter in model.parameters():
-        parameter.data = parameter.data.to(local_partition(parameter).dtype)
+    return not get_partition(parameter).is_matrix and not name.endswith("bias")
 
 
 @torch.no_grad()
 def prepare_for_loading(model: Any) -> None:
     """Clear the padding of all partitions, and give vectors neutral values. Matrices stay uninitialized."""
     for name, parameter in model.named_parameters():
-        values = local_partition(parameter)
-        if len(gathered_shape(parameter)) == 1:  # Some constructors leave them uninitialized.
-            values.fill_(1.0 if is_norm_scale(name, parameter) else 0.0)
-        values[partition_range(parameter)[1] :].zero_()
+        partition = get_partition(parameter)
+        if not partition.is_matrix:  # Some constructors leave them uninitialized.
+            partition.values.fill_(1.0 if is_norm_scale(name, parameter) else 0.0)
+        partition.values[partition.length :].zero_()
 
 
 @torch.no_grad()
@@ -63,10 +56,9 @@ def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
     pattern = torch.empty(_PATTERN_SIZE).normal_(0.0, 1.0, generator=torch.Generator().manual_seed(seed))
     pattern = (pattern - pattern.mean()) / pattern.std() * deviation
     for name, parameter in model.named_parameters():
-        start, length = partition_range(parameter)
-        values = local_partition(parameter)
+        full_shape, start, length, values = partition = get_partition(parameter)
         values[length:].zero_()  # This is the padding.
-        if len(gathered_shape(parameter)) == 1:
+        if not partition.is_matrix:
             if not is_norm_scale(name, parameter):
                 values.zero_()
             continue
@@ -76,7 +68,7 @@ def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
             values[:whole].view(-1, _PATTERN_SIZE).copy_(shifted)
             values[whole:length] = shifted[: length - whole]
             continue
-        for block in _blocks(start, start + length, math.prod(full_shape(parameter))):
+        for block in _blocks(start, start + length, math.prod(full_shape)):
             generator = torch.Generator().manual_seed(_block_seed(seed, name, block.start))
             normal = torch.empty(len(block)).normal_(0.0, deviation, generator=generator)
             low = max(block.start, start)
@@ -86,7 +78,7 @@ def initialize_weights(model: Any, seed: int, *, fresh: bool) -> None:
 
 def verify_dtypes(model: Any, dtype: torch.dtype) -> None:
     """Raise TrainerError if a parameter does not have `dtype`, or if a floating-point buffer is not finite fp32."""
-    mismatched = [name for name, parameter in model.named_parameters() if local_partition(parameter).dtype != dtype]
+    mismatched = [name for name, weight in model.named_parameters() if get_partition(weight).values.dtype != dtype]
     if mismatched:
         raise TrainerError(
             f"{len(mismatched)} parameters do not have the expected dtype {dtype}, including {mismatched[0]}"
@@ -106,22 +98,22 @@ def verify_initialization(model: Any, device: torch.device, dtype: torch.dtype, 
     parameters = {
         name: parameter
         for name, parameter in model.named_parameters()
-        if matrices or len(gathered_shape(parameter)) == 1
+        if matrices or not get_partition(parameter).is_matrix
     }
     if not parameters:
         return
     moments = []
-    for parameter in parameters.values():
-        values = local_partition(parameter)[: partition_range(parameter)[1]].float()
+    for partition in map(get_partition, parameters.values()):
+        values = partition.values[: partition.length].float()
         moments.append(torch.stack([values.sum(), values.square().sum(), (~values.isfinite()).sum().float()]))
     sums = torch.stack(moments).to(device)
     torch.distributed.all_reduce(sums)
     for (name, parameter), (total, squares, not_finite) in zip(parameters.items(), sums.tolist(), strict=True):
-        size = math.prod(full_shape(parameter))
+        size = math.prod(get_partition(parameter).full_shape)
         mean = total / size
         deviation = max(0.0, squares / size - mean**2) ** 0.5
         expected_mean = expected_deviation = 0.0
-        if len(gathered_shape(parameter)) > 1:
+        if get_partition(parameter).is_matrix:
             expected_deviation = get_init_std(model)
         elif is_norm_scale(name, parameter) and mean > 0.5:
             expected_mean = 1.0

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ciuic_trainer.engine.adapter import full_shape, local_partition, partition_range
+from ciuic_trainer.engine.partition import get_partition
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.storage import ObjectRange
 
@@ -181,9 +181,8 @@ def load_pretrained_weights(model: Any, files: WeightFiles, block: BlockSize | N
     shapes: dict[str, tuple[int, ...]] = {}
     targets: dict[str, tuple[int, torch.Tensor]] = {}
     for name, parameter in model.named_parameters():
-        start, length = partition_range(parameter)
-        shapes[name] = full_shape(parameter)
-        targets[name] = (start, local_partition(parameter)[:length])
+        shapes[name], start, length, values = get_partition(parameter)
+        targets[name] = (start, values[:length])
     persistent = model.state_dict(keep_vars=True).keys()
     for name, buffer in model.named_buffers():
         if name in persistent:

@@ -1,12 +1,12 @@
 """Holds the frozen linear layers of the decoder in 4 bits (QLoRA; Dettmers et al., 2023), with bitsandbytes.
 
 The format is NF4 with quantized scales, as in TRL and LLaMA-Factory. The quantized matrices are not parameters, so
-ZeRO, the optimizer and the checkpoints never see them, and each rank holds all of them.
+the engine, the optimizer and the checkpoints never see them, and each rank holds all of them.
 
 Lifecycle
 ---------
-1. `build_without_weights` builds the model with its parameters on the meta device, because they would not fit.
-2. `allocate_other_weights` removes those that will be quantized, and partitions the rest.
+1. `build_without_matrices` builds the model with its matrices on the meta device, because they would not fit.
+2. `remove_quantized_weights` removes those that will be quantized, before the others get their memory.
 3. `load_quantized_weights` reads and quantizes one matrix at a time.
 """
 
@@ -20,7 +20,6 @@ from ciuic import progress
 from ciuic_trainer.engine.device import Device
 from ciuic_trainer.errors import ConfigurationError
 
-from .build import build_model
 from .parts import QUANTIZED_ATTRIBUTE, find_decoder_linear_layers
 from .pretrained import BlockSize, WeightIndex, read_tensors
 from .trainable import compute_weight_digest
@@ -52,29 +51,11 @@ def require_quantization(device: Device) -> None:
         ) from error
 
 
-def build_without_weights(config: Any) -> Any:
-    """Build a model whose buffers have their values, and whose parameters take no memory."""
-    from accelerate import init_empty_weights
-
-    with init_empty_weights(include_buffers=False):
-        model = build_model(config)
-    model.tie_weights()
-    return model
-
-
-def allocate_other_weights(model: Any, device: torch.device, dtype: torch.dtype) -> None:
-    """Give all other parameters uninitialized memory, and the linear layers an empty tensor as their weight."""
+def remove_quantized_weights(model: Any, device: torch.device, dtype: torch.dtype) -> None:
+    """Give the linear layers of the decoder an empty tensor instead of their parameter."""
     for layer in find_decoder_linear_layers(model).values():
         del layer.weight
         layer.weight = torch.empty(0, 0, device=device, dtype=dtype)  # peft reads its device and dtype.
-    allocated: dict[torch.nn.Parameter, torch.nn.Parameter] = {}
-    for module in model.modules():
-        for name, parameter in module.named_parameters(recurse=False):
-            if parameter not in allocated:  # A tied weight appears twice.
-                values = torch.empty_like(parameter, device=device, dtype=dtype)
-                allocated[parameter] = torch.nn.Parameter(values, parameter.requires_grad)
-            setattr(module, name, allocated[parameter])
-    model.to(device)
 
 
 @torch.no_grad()

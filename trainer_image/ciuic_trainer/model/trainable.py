@@ -26,8 +26,8 @@ import torch
 
 from ciuic.tensor_digest import Segment, compute_digest
 from ciuic_api.training.spec import Lora, Training
-from ciuic_trainer.engine.adapter import full_shape, local_partition, partition_new_parameters, partition_range
 from ciuic_trainer.engine.digest import reduce_digests
+from ciuic_trainer.engine.partition import get_partition
 from ciuic_trainer.errors import ConfigurationError, describe_trl_command
 from ciuic_trainer.kernels.adapted_layer import run_adapted_layer
 
@@ -146,7 +146,7 @@ def build_peft_config(lora: Lora, layers: Sequence[str]) -> Any:
 def add_adapters(
     model: Any, lora: Lora, layers: Sequence[str], seed: int, load: Callable[[Any], None] | None = None
 ) -> None:
-    """Add partitioned adapters to the named layers of a partitioned model, and freeze all its other parameters.
+    """Add adapters to the named layers of a model, and freeze all its other parameters.
 
     `load` receives the model, and replaces the initial values of the adapters.
     """
@@ -157,7 +157,6 @@ def add_adapters(
         inject_adapter_in_model(build_peft_config(lora, layers), model)
     if load is not None:
         load(model)
-    partition_new_parameters(model)
     for layer in map(model.get_submodule, layers):
         layer.forward = partial(run_adapted_layer, layer)
 
@@ -176,11 +175,11 @@ def name_adapter_parameters(layer: str) -> tuple[str, str]:
 
 
 def count_parameters(model: Any) -> tuple[int, int]:
-    """Return the parameters of a partitioned model without its adapters, and the number of trained parameters."""
+    """Return the parameters of a model without its adapters, and the number of trained parameters."""
     total = count_quantized_weights(model)
     trained = 0
     for name, parameter in model.named_parameters():
-        elements = math.prod(full_shape(parameter))
+        elements = math.prod(get_partition(parameter).full_shape)
         if find_adapted_layer(name) is None:
             total += elements
         if parameter.requires_grad:
@@ -198,9 +197,9 @@ def compute_frozen_digest(model: Any, device: torch.device) -> str | None:
         return None
     digest = sum(getattr(layer, QUANTIZED_ATTRIBUTE).digest for layer in find_quantized_layers(model))
     for name, parameter in frozen.items():
-        start, length = partition_range(parameter)
+        _, start, length, values = get_partition(parameter)
         original_name = name.replace(".base_layer.", ".")  # peft moves the layers that it wraps.
-        digest += compute_weight_digest(original_name, local_partition(parameter)[:length], start)
+        digest += compute_weight_digest(original_name, values[:length], start)
     total = reduce_digests({"frozen": digest % 2**64}, device)["frozen"]
     return f"{str(next(iter(frozen.values())).dtype).removeprefix('torch.')}:{total:016x}"
 

@@ -2,9 +2,8 @@
 
 All ranks skip a bad step. What happens next depends on the cause:
 
-- If at most half of the micro-batches have a non-finite loss, their samples are excluded from further training.
-- If those micro-batches are on the same rank for FAULTY_RANK_STEPS consecutive steps, its device is faulty and the rank
-  exits.
+- If at most half of the rows have a non-finite loss, their samples are excluded from further training.
+- If those rows are on the same rank for FAULTY_RANK_STEPS consecutive steps, its device is faulty and the rank exits.
 - Otherwise, a second bad step within RECENT_STEPS halves the learning rate. It doubles again after as many good steps.
 - A third consecutive non-finite step or loss spike means that the model has diverged. The job rolls back to an earlier
   checkpoint, skips the suspect samples and halves the learning rate. However, if earlier samples still have a normal
@@ -15,7 +14,8 @@ import enum
 import math
 import statistics
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from fractions import Fraction
 
 import msgspec
 from msgspec.structs import replace
@@ -44,8 +44,8 @@ others too."""
 MAX_EXCLUDED_SAMPLES = 1024
 """If more samples than this are excluded for non-finite losses, the job fails so that the user checks the data."""
 BAD_MICRO_BATCHES = 16
-"""The limit on excluded samples covers at least this many micro-batches, because a bad sample excludes its whole
-micro-batch."""
+"""The limit on excluded samples covers at least this many micro-batches, because a faulty device has all its samples
+excluded until it is recognized."""
 
 
 class StepHealth(enum.StrEnum):
@@ -258,15 +258,16 @@ def advance_past_skips(state: GuardState, cursor: int, count: int) -> tuple[Guar
     return state, cursor
 
 
-def find_bad_micro_batches(finite: Collection[bool]) -> list[int]:
-    """Return the indices of the micro-batches with a non-finite loss.
+def find_bad_rows(finite: Sequence[Sequence[bool]]) -> list[tuple[int, int]]:
+    """Return the rank and the index of each row with a non-finite loss, given whether each rank's rows are finite.
 
-    If they are the majority, blame the model and return [].
+    If they are the majority, blame the model and return []. All ranks count equally, so that one faulty device with
+    many rows is no majority.
     """
-    indices = [number for number, is_finite in enumerate(finite) if not is_finite]
-    if 2 * len(indices) > len(finite):
+    bad_share = sum(Fraction(flags.count(False), len(flags)) for flags in finite if flags)
+    if 2 * bad_share > sum(map(bool, finite)):
         return []
-    return indices
+    return [(rank, row) for rank, flags in enumerate(finite) for row, is_finite in enumerate(flags) if not is_finite]
 
 
 def _spike_threshold(sigma: float, values: Sequence[float]) -> float:

@@ -12,7 +12,8 @@ from typing import Any
 import torch
 import torch.distributed
 
-from ciuic_trainer.engine.adapter import Engine, local_partition
+from ciuic_trainer.engine.base import Engine
+from ciuic_trainer.engine.partition import get_partition
 
 _NONE = 2**31 - 1
 
@@ -20,7 +21,7 @@ _NONE = 2**31 - 1
 @torch.no_grad()
 def find_nonfinite_weight(module: Any, device: torch.device) -> str | None:
     names = [name for name, _ in module.named_parameters()]
-    flags = [not bool(local_partition(parameter).isfinite().all()) for _, parameter in module.named_parameters()]
+    flags = [not bool(get_partition(parameter).values.isfinite().all()) for parameter in module.parameters()]
     return _find_first_flagged(names, flags, device)
 
 
@@ -28,7 +29,7 @@ def find_nonfinite_weight(module: Any, device: torch.device) -> str | None:
 def find_nonfinite_gradient(engine: Engine, device: torch.device) -> str | None:
     """Return the name of the first parameter with a non-finite gradient. Call this between backward pass and update."""
     gradients = {
-        name: engine.local_gradient(parameter)
+        name: engine.get_gradient(parameter)
         for name, parameter in engine.module.named_parameters()
         if parameter.requires_grad
     }
@@ -38,7 +39,7 @@ def find_nonfinite_gradient(engine: Engine, device: torch.device) -> str | None:
 
 
 @torch.no_grad()
-def find_nonfinite_output(engine: Engine, inputs: Mapping[str, torch.Tensor], device: torch.device) -> str | None:
+def find_nonfinite_output(model: Any, inputs: Mapping[str, torch.Tensor], device: torch.device) -> str | None:
     """Return the name of the first, innermost module with a non-finite output."""
     names: list[str] = []
     flags: list[bool] = []
@@ -49,13 +50,13 @@ def find_nonfinite_output(engine: Engine, inputs: Mapping[str, torch.Tensor], de
         names.append(name)
         flags.append(not all(bool(tensor.isfinite().all()) for tensor in floats))
 
-    engine.eval()
+    model.eval()
     with ExitStack() as hooks:
-        for name, module in engine.module.named_modules():
+        for name, module in model.named_modules():
             if name:
                 hooks.enter_context(module.register_forward_hook(partial(record, name)))
-        engine(**inputs, use_cache=False)
-    engine.train()
+        model(**inputs, use_cache=False)
+    model.train()
     return _find_first_flagged(names, flags, device)
 
 

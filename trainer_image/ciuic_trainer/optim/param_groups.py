@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 from ciuic_api.training.learning_rate import compute_warmup_steps, group_layers
 from ciuic_api.training.spec import Training
-from ciuic_trainer.engine.adapter import Engine, gathered_shape
+from ciuic_trainer.engine.base import Engine
+from ciuic_trainer.engine.partition import get_partition
 
 _LAYER = re.compile(r"\.(\d+)\.")
 """The first number in a parameter's name is its layer index."""
@@ -42,7 +43,7 @@ def build_parameter_groups(model: Any, training: Training) -> list[dict[str, Any
                 for path, parameter in parameters.items()
                 if parameter.requires_grad
                 and layer_group.first <= layer[path] <= layer_group.last
-                and (len(gathered_shape(parameter)) > 1) == is_matrix
+                and get_partition(parameter).is_matrix == is_matrix
             ]
             label = f"layers-{layer_group.first}-{layer_group.last}/{name}"
             groups.append({"name": label, "params": members, "weight_decay": decay, "layers": layer_group})
@@ -68,9 +69,9 @@ def assign_layers(paths: Sequence[str], layers: int) -> dict[str, int]:
 def set_learning_rates(engine: Engine, training: Training, step: int, factor: float) -> LearningRates:
     """Set each parameter group's learning rate to its scheduled value at `step`, multiplied by `factor`."""
     layers = training.model.dimensions().layers
-    for group in engine.param_groups:
+    for group in engine.optimizer.param_groups:
         # With warmupRatio, the length of the warmup is not known yet when the groups are built.
         warmup = compute_warmup_steps(training.learning_rate, group["layers"], layers)
         group["lr"] = training.compute_learning_rate(step, warmup) * factor
-    rates = [group["lr"] for group in engine.param_groups]
+    rates = [group["lr"] for group in engine.optimizer.param_groups]
     return LearningRates(min(rates), max(rates))

@@ -5,13 +5,11 @@ then equals those of the other unused tokens. No hidden state can tell equal row
 probability only together with theirs, and the answers do not end.
 """
 
-from typing import Any
-
-import deepspeed
 import torch
 from tokenizers import Tokenizer
 
 from ciuic_trainer.data.dataset import TOKENIZER
+from ciuic_trainer.engine.base import Engine
 from ciuic_trainer.errors import ConfigurationError
 from ciuic_trainer.model.weight_files import FIELD
 
@@ -22,12 +20,12 @@ MIN_EQUAL_ROWS = 2
 ROWS_PER_BLOCK = 4096
 
 
-def require_trained_stop_token(model: Any, token: int, pretrained: Pretrained) -> None:
-    """Raise ConfigurationError if a partitioned model cannot learn to write `token`. All ranks must call this."""
-    head = model.get_output_embeddings().weight
+def require_trained_stop_token(engine: Engine, token: int, pretrained: Pretrained) -> None:
+    """Raise ConfigurationError if the model cannot learn to write `token`. All ranks must call this."""
+    head = engine.module.get_output_embeddings().weight
     if head.requires_grad:
         return
-    with deepspeed.zero.GatheredParameters([head]):
+    with engine.gathered(head):
         equal_rows = count_equal_rows(head, token)
     if equal_rows < MIN_EQUAL_ROWS:
         return

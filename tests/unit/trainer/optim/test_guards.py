@@ -20,7 +20,7 @@ from ciuic_trainer.optim.guards import (
     apply_rollbacks,
     build_rollback,
     classify_step,
-    find_bad_micro_batches,
+    find_bad_rows,
     is_normal_loss,
     reset_spike_baseline,
     update_guard_state,
@@ -184,10 +184,17 @@ def test_bad_samples_of_one_rank_alone_are_counted(ranks: list[set[int]], expect
 
 @pytest.mark.parametrize(
     ("finite", "rows"),
-    [([1, 1, 0, 1], [2]), ([0, 1], [0]), ([0, 0, 1], []), ([0], []), ([1, 1], [])],
+    [
+        ([[1, 1, 0, 1]], [(0, 2)]),
+        ([[0], [1]], [(0, 0)]),
+        ([[0, 0, 1]], []),
+        ([[0], []], []),
+        ([[1], [1]], []),
+        ([[1], [0, 0, 0]], [(1, 0), (1, 1), (1, 2)]),  # A fast, faulty device has most of the rows.
+    ],
 )
-def test_samples_are_not_blamed_if_most_micro_batches_are_bad(finite: list[int], rows: list[int]) -> None:
-    assert find_bad_micro_batches([bool(flag) for flag in finite]) == rows
+def test_samples_are_not_blamed_if_most_rows_are_bad(finite, rows) -> None:
+    assert find_bad_rows([list(map(bool, flags)) for flags in finite]) == rows
 
 
 def test_the_state_survives_the_checkpoint() -> None:

@@ -12,8 +12,6 @@ from ciuic_trainer.optim.param_groups import assign_layers, build_parameter_grou
 def collect_weight_decays() -> dict[str, float]:
     """Return the weight decay of each parameter of a linear layer and a norm."""
     model = torch.nn.ModuleDict({"linear": torch.nn.Linear(4, 4), "norm": torch.nn.LayerNorm(4)})
-    for parameter in model.parameters():
-        parameter.ds_shape = parameter.shape  # type: ignore[attr-defined]
     names = {id(parameter): name for name, parameter in model.named_parameters()}
     groups = build_parameter_groups(model, Training.model_validate({"steps": 1, "weightDecay": 0.25}))
     return {names[id(parameter)]: group["weight_decay"] for group in groups for parameter in group["params"]}
@@ -40,16 +38,14 @@ def collect_warmup_steps() -> dict[str, float]:
                 parent.add_module(part, torch.nn.Module())
             parent = getattr(parent, part)
         parent.register_parameter(last, torch.nn.Parameter(torch.zeros(2)))
-    for parameter in model.parameters():
-        parameter.ds_shape = parameter.shape  # type: ignore[attr-defined]
     rate = {"peak": 0.001, "warmupRatio": 0.3, "warmup": "LayerWise"}
     names_by_id = {id(parameter): name for name, parameter in model.named_parameters()}
     training = Training.model_validate({"epochs": 1, "learningRate": rate}).resolve(1)
-    engine: Any = SimpleNamespace(param_groups=build_parameter_groups(model, training))
+    engine: Any = SimpleNamespace(optimizer=SimpleNamespace(param_groups=build_parameter_groups(model, training)))
     set_learning_rates(engine, training.with_steps(100), 1, 1.0)
     return {
         names_by_id[id(parameter)]: round(0.001 / group["lr"], 6)
-        for group in engine.param_groups
+        for group in engine.optimizer.param_groups
         for parameter in group["params"]
     }
 

@@ -10,13 +10,14 @@ from functools import partial
 from typing import Any
 
 import torch
-from deepspeed.utils import z3_leaf_module
 
 
 class RepeatedLayers:
     """Counts the calls of each layer. Create it after the engine has registered its hooks."""
 
     def __init__(self, model: torch.nn.Module) -> None:
+        from deepspeed.utils import z3_leaf_module
+
         self._pending: Counter[torch.nn.Module] = Counter()
         self._is_forward = False  # Recomputation calls a layer again, but adds no backward pass.
         model.register_forward_pre_hook(self._begin_forward)
