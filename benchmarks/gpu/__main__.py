@@ -102,7 +102,9 @@ def describe_speeds(speeds: Speeds) -> str:
                     notes[column, f"began with a loss of {speed.first_loss:.3f}, not {ours.first_loss:.3f}."] = [row]
     lines = [f"| {' | '.join(cells)} |" for cells in table]
     items = [f"- `{column}` ({', '.join(names)}) {note}" for (column, note), names in sorted(notes.items())]
-    return "\n".join([*lines, "", "The factor is this trainer's speed divided by the peer's.", "", *items]).strip()
+    if OURS in columns and len(columns) > 1:
+        lines += ["", "The factor is this trainer's speed divided by the peer's."]
+    return "\n".join([*lines, "", *items]).strip()
 
 
 def describe_own_rows(results: Mapping[str, str | TrialError]) -> str:

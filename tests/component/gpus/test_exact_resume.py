@@ -68,8 +68,9 @@ def test_passes_shrink_after_an_out_of_memory_error_and_never_grow(gpu_context, 
         first = finish(running.start(1))
         shrunk = finish(running.start(2, CheckpointId(2, 1), has_lacked_memory=True))
         later = finish(running.start(3, CheckpointId(4, 2)))
-        finish(running.start(4, patch=forget_the_passes))
-        stored = finish(running.start(5, CheckpointId(4, 4)))
+    with gpu_job(gpu_context, tmp_path / "stored", fields, memory_every=2) as running:
+        finish(running.start(1, patch=forget_the_passes))
+        stored = finish(running.start(2, CheckpointId(4, 1)))
     assert [count_rows(attempt) for attempt in (first, shrunk, later, stored)] == [8, 1, 1, 1]
     notes = ["the rounding and the dropout change" in attempt.output(0) for attempt in (first, shrunk, later, stored)]
     assert notes == [False, True, False, False]

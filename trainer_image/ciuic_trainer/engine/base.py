@@ -1,4 +1,4 @@
-"""What the step, the guards, the checkpoints and the export need from an engine.
+"""Defines what the step, the guards, the checkpoints and the export need from an engine.
 
 An engine computes with the model's own weights, sums their gradients in fp32, and updates fp32 master weights with
 AdamW. Both engines keep that state in the same flat layout, so each restores the checkpoints of the other.
