@@ -80,7 +80,7 @@ def describe_recipe(recipe: Recipe, result: TrainerResult, uneven_bytes: int) ->
         f" | {uneven_bytes / GIB:.1f} | {result.recomputed_layers} of {training.model.dimensions().layers}"
         f" | {result.passes} x {sum(result.lengths) // ranks // result.passes:,} | {result.step.launches:,}"
         f" | {result.step.sent_bytes / 1e9:.0f} | {result.step.cpu_seconds:.1f} | {step_seconds:.1f}"
-        f" | {pause_seconds:.1f} s, {overhead:.1%} | {hours:.1f} h ({gpu}) |\n"
+        f" | {pause_seconds:.1f} s, {overhead:.1%} | {max(hours, 0.1):.1f} h ({gpu}) |\n"
     )
 
 
@@ -104,10 +104,11 @@ def describe_results(recipe_rows: str, commit: str) -> str:
 Run with `make bench NAME=recipes` on {datetime.now(UTC):%Y-%m-%d}, commit {commit},
 on {benchmark_report.describe_machine()}.
 One process runs each [recipe](../guides/recipes.md) as rank 0 on a simulated GPU whose kernels and collectives do
-nothing. The trainer, DeepSpeed and PyTorch's allocator are real, and the allocator is limited to the GPU's size.
+nothing. The trainer, its engine and PyTorch's allocator are real, and the allocator is limited to the GPU's size.
 The memory is the peak with full rows, without the buffers of CUDA and NCCL. The counts are for one GPU and one step.
 A second run, "uneven", has a LoRA dropout of {DROPOUT}. Its steps have short records, one long record among short
-ones, and full rows.
+ones, and full rows. The estimate is for full rows without dropout. Dropout needs more, and a shorter pass may use the
+room to recompute fewer layers.
 
 | recipe | estimated GiB | allocated GiB | allocated GiB, uneven | recomputed layers | passes x tokens | launches \
 | GB sent | CPU seconds | modeled seconds | modeled save | modeled duration |
@@ -124,4 +125,5 @@ It assumes the following:
 - A save computes the digests and copies {SNAPSHOT_BYTES_PER_SECOND / 1e9:.0f} GB/s for each GPU, as often as the \
 schedule ever allows.
 - A run evaluates {EVALUATIONS_PER_RUN + 1} times. The download, the start and the export take no time.
+- A duration of less than 0.1 hours is shown as 0.1.
 """
