@@ -98,6 +98,8 @@ class PendingRollback(Schema):
     to_step: int
     """The newest step that may be restored."""
     skip: Skip | None = None
+    has_nan_weights: bool | None = None
+    """If true, a script has NaN weights, and the rollback applies only if it is restarted before it recovers."""
 
 
 class Quarantined(Schema):

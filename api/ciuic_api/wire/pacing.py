@@ -57,7 +57,7 @@ def extract_triggers(report: Report) -> tuple[object, ...]:
         report.diagnostics,
         report.gpu_faults,
         report.rollback,
-        report.divergence and report.divergence.cause,
+        report.divergence and (report.divergence.cause, report.divergence.would_be_fatal),
         report.terminating,
         # The text of a warning contains numbers that can change with every step.
         [warning.reason for warning in report.warnings],

@@ -204,6 +204,7 @@ def plan(world: World) -> Plan:
     observed = world.with_status(progress.aggregate_reports(world))
     observed = observed.with_status(last_upload.record_finished_slots(observed))
     observed = observed.with_status(last_upload.track_uploads(observed))
+    observed = observed.with_status(divergence.track_nan_weights(observed))
     phase = determine_phase(observed)
     result = _apply_first_rule(observed, phase)
     if phase is JobPhase.DELETING:

@@ -18,7 +18,6 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import compress
 from typing import Any
 
 from ciuic.ipc import processes
@@ -61,7 +60,7 @@ class _Watch:
     finite_steps: dict[int, int] = field(default_factory=dict)
     """The last step after which each tensor was seen without a NaN."""
     nan_since_seconds: dict[int, float] = field(default_factory=dict)
-    """The time since which each tensor that was once finite has had a NaN in every check."""
+    """The time since which each tensor that is trained or was once finite has had a NaN in every check."""
     rounds: dict[int, int] = field(default_factory=dict)
     """The last round in which each set of tensors was checked. ZeRO passes one set after another to the same
     optimizer."""
@@ -181,23 +180,30 @@ class DivergenceMonitor:
             if not is_nan:
                 watch.finite_steps[key] = step
                 since.pop(key, None)
-            elif key in watch.finite_steps:
+            elif key in watch.finite_steps or is_trained[key]:  # An unused one may never have been initialized.
                 since.setdefault(key, time.monotonic())
         if since and was_finite:
             self._has_other_work |= _has_other_work()
             self._nan_weight = None
-            cause = f"{len(since)} of {len(has_nan)} weight tensors have become NaN"
-            finite_step = min(watch.finite_steps[key] for key in since)
+            cause = "The weights were already NaN when they were first checked"
+            finite_step = self._record.finite_step
+            if since.keys() <= watch.finite_steps.keys():
+                cause = f"{len(since)} of {len(has_nan)} weight tensors have become NaN"
+                finite_step = min(watch.finite_steps[key] for key in since)
             if not any(other.nan_since_seconds for other in self._watches.values() if other is not watch):
                 self._report("weights", Divergence(cause, step, finite_step, has_nan_weights=True))
         elif since and any(has_nan):
             if now_seconds is not None and now_seconds - min(since.values()) >= FATAL_AFTER_SECONDS and not _is_trial():
                 self._report("weights", replace(self._record, is_fatal=True))
         elif self._subject != "weights":
-            if any(compress(is_trained.values(), has_nan)):  # An unused parameter may never have been initialized.
-                self._report("weights", Divergence("The weights were already NaN when they were first checked", step))
-            else:
-                self._report(self._subject, replace(self._record, finite_step=step))
+            self._report(self._subject, replace(self._record, finite_step=step))
+        if self._record.would_be_fatal != self._has_only_nan_weights():
+            self._report(self._subject, replace(self._record, would_be_fatal=self._has_only_nan_weights()))
+
+    def _has_only_nan_weights(self) -> bool:
+        """Return whether the command's only model had NaN weights in the latest check."""
+        is_only_model = self._record.has_nan_weights and not self._has_other_work
+        return is_only_model and all(watch.nan_since_seconds for watch in self._trained)
 
     @guarded
     def end_training(self, step: int) -> None:
@@ -217,12 +223,10 @@ class DivergenceMonitor:
     @guarded
     def end_process(self) -> None:
         """Report a fatal divergence if the only model of the command ends with NaN weights."""
-        is_undecided = self._record.has_nan_weights and not self._record.is_fatal
-        if not is_undecided or self._has_other_work or hasattr(sys, "last_value"):
+        if self._record.is_fatal or not self._record.would_be_fatal or hasattr(sys, "last_value"):
             return
         is_restored = _is_readable(self._nan_weight) and not self._nan_weight.isnan().any()
-        if not is_restored and all(watch.nan_since_seconds for watch in self._trained):
-            self._report("weights", replace(self._record, is_fatal=True))
+        self._report("weights", replace(self._record, is_fatal=not is_restored, would_be_fatal=False))
 
     # --- Losses and norms ---
 

@@ -117,10 +117,12 @@ class Divergence:
     finite_step: int | None = None
     """The last step after which the weights were seen to be finite."""
     has_nan_weights: bool = False
-    """Whether weights that were finite have become NaN."""
+    """Whether weights have become NaN, or are trained although they were NaN from the beginning."""
     is_fatal: bool = False
     """Whether the same model still trains with them after ten minutes, or the command's only model has ended with
     them."""
+    would_be_fatal: bool = False
+    """Whether the command's only model has them now, so that it would be fatal if the command ended."""
 
     def __post_init__(self) -> None:
         _require_int64(self.step or 0, self.finite_step or 0)
@@ -132,7 +134,9 @@ def merge_divergences(records: Iterable[Divergence | None]) -> Divergence | None
     known = [record for record in records if record is not None]
     if not known:
         return None
-    worst = max(known, key=lambda record: (record.is_fatal, record.has_nan_weights, bool(record.cause)))
+    worst = max(
+        known, key=lambda record: (record.is_fatal, record.would_be_fatal, record.has_nan_weights, bool(record.cause))
+    )
     finite_step = max((record.finite_step for record in known if record.finite_step is not None), default=None)
     step = min((record.step for record in known if record.step is not None), default=None)
     if finite_step is not None and step is not None:

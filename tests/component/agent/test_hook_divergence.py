@@ -76,6 +76,13 @@ train(unused=[torch.nn.Parameter(torch.full([2], math.nan)), torch.nn.Parameter(
 observe("odd parameters")
 train(weight=math.nan)
 observe("already nan")
+train(weight=math.nan, step_seconds=300)
+observe("already nan for ten minutes", has_ended=False)
+train([2], restored_after=[4])
+observe("recovered while it runs", has_ended=False)
+train()
+train([5])
+observe("running second stage", has_ended=False)
 optimizer = train([8])
 observe("last step")
 
@@ -137,7 +144,18 @@ def test_lasting_nan_weights_are_fatal(seen: Any, case: str) -> None:
 
 def test_only_model_that_ends_with_nan_weights_is_fatal(seen: Any) -> None:
     cause = "2 of 2 weight tensors have become NaN"
-    assert seen["nan"] == {"cause": cause, "step": 5, "finite_step": 4, "has_nan_weights": True, "is_fatal": True}
+    expected = {"cause": cause, "step": 5, "finite_step": 4, "has_nan_weights": True, "is_fatal": True}
+    assert seen["nan"].items() >= expected.items()
+
+
+def test_weights_that_were_nan_when_loaded_are_judged_like_the_others(seen: Any) -> None:
+    assert "already NaN" in seen["already nan"]["cause"] and seen["already nan"]["finite_step"] is None
+    assert seen["already nan"]["is_fatal"] and seen["already nan for ten minutes"]["is_fatal"]
+
+
+def test_only_a_single_model_that_still_has_nan_weights_would_be_fatal(seen: Any) -> None:
+    undecided = {case for case, record in seen.items() if record["would_be_fatal"] and not record["is_fatal"]}
+    assert undecided == {"under ten minutes"}
 
 
 @pytest.mark.parametrize("case", ["odd parameters", "overflows", "rate finder", "occasional", "recovered"])
@@ -165,7 +183,6 @@ def test_nan_weights_are_not_fatal_if_the_script_has_other_work_or_may_recover(s
 @pytest.mark.parametrize(
     ("case", "text"),
     [
-        ("already nan", "already NaN"),
         ("endless overflows", "loss scale"),
         ("loss", "loss stays"),
         ("norm", "norm stays"),

@@ -88,3 +88,13 @@ async def test_plain_loop_rolls_back_once_and_continues_after_a_correction(run: 
     status = await run.job.wait_for_status("the job completes", state="Complete")
     assert (run.directory / "starts").read_text().split() == ["0", "40", "40"]
     assert "Diverged" not in list_warnings(status)
+
+
+async def test_kill_does_not_let_a_plain_loop_complete_with_nan_weights(run: Run) -> None:
+    (run.directory / "preempted").touch()
+    await run.apply("plain", 70)
+    await eventually("the checkpoint with NaN weights", lambda: 60 in run.list_steps("manifests"), pause=0.5)
+    (run.directory / "kill").touch()
+    status = await run.job.wait_for_status("the job fails", state="Failed")
+    assert [entry["reason"] for entry in status["failureHistory"]] == ["RankKilled", "Diverged"]
+    assert (run.directory / "starts").read_text().split() == ["0", "40"]

@@ -1,10 +1,12 @@
 """Trains on data with one NaN label at step 51, with the Hugging Face Trainer or in a plain loop.
 
 That step waits for the file `saved`, and its label is correct if `corrected` exists.
+If `preempted` exists, the first start of the plain loop stops at step 65, and is killed once `kill` exists.
 Each step waits a little, so that the agent can upload every checkpoint.
 """
 
 import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -68,6 +70,10 @@ def run_plain_loop() -> None:
         optimizer.step()
         if step % 20 == 0:
             torch.save((step, model.state_dict(), optimizer.state_dict()), BASE / "output" / f"step-{step}.pt")
+        while step == 65 and not first_step and (BASE / "preempted").exists():
+            if (BASE / "kill").exists():
+                os.kill(os.getpid(), signal.SIGKILL)
+            time.sleep(0.1)
 
 
 if __name__ == "__main__":

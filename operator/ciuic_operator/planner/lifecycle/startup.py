@@ -35,6 +35,7 @@ from ciuic_operator.planner.checkpoints.selection import (
     merge_attempts,
 )
 from ciuic_operator.planner.preflight.gate import handle_unhealthy_pods, record_failed_checks, run_preflight
+from ciuic_operator.planner.recovery.divergence import refuse_start_after_nan_weights
 from ciuic_operator.planner.recovery.load_fallback import select_with_fallback
 from ciuic_operator.planner.recovery.local_restarts import refuse_start_without_checkpoint
 from ciuic_operator.planner.recovery.warm_restart import choose_start
@@ -364,6 +365,8 @@ def start_ranks(world: World) -> Plan:
         return fail_job(world, status, selection.reason, Notice(selection.message))
     if selection.verdict == StartDecision.WAIT:
         return make_blocked_plan(world, selection.reason, selection.message)
+    if (refusal := refuse_start_after_nan_weights(world, selection.checkpoint)) is not None:
+        return refusal
     if selection.checkpoint is None and (refusal := refuse_start_without_checkpoint(world)) is not None:
         return refusal
 

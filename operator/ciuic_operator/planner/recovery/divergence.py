@@ -3,7 +3,7 @@
 - The built-in trainer exits with a request for a rollback. The samples to skip stay in the status until the next
   attempt starts, and then become part of its lineage record.
 - A script keeps running while its startup hook reports a `Divergence`. Slot 0 pins the last finite checkpoint
-  meanwhile.
+  meanwhile. If its NaN weights would fail the job, a rollback is kept pending, so that no restart can hide them.
 """
 
 from dataclasses import replace
@@ -12,9 +12,9 @@ from ciuic.protocol.records import CheckpointId, Divergence, Rollback, merge_div
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.watchdog import Detector, DivergenceAction
-from ciuic_api.status.job import JobStatus, PendingRollback
+from ciuic_api.status.job import JobStatus, PendingRollback, State
 from ciuic_api.wire.lineage import filter_by_lineage
-from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan
+from ciuic_operator.model.plan import KEEP, Detection, Notice, Plan, fail_job
 from ciuic_operator.model.status import find_warning, list_failures_since_start, update_status
 from ciuic_operator.model.world import World, get_counting_origin, get_run
 from ciuic_operator.planner.checkpoints.selection import find_automatic_saves, find_usable_snapshots, merge_attempts
@@ -65,7 +65,7 @@ def find_rollback_request(world: World) -> Rollback | None:
     observed = observe_divergence(world)
     action = world.job.watchdog_config.on_divergence
     if action is None:
-        must_stop = observed.is_fatal and world.job.restarts_on(Detector.ALL) and world.local_command is None
+        must_stop = observed.is_fatal and _fails_on_nan_weights(world)
     else:
         must_stop = bool(observed.cause) and action is not DivergenceAction.WARN
     if must_stop:
@@ -115,6 +115,44 @@ def observe_divergence(world: World) -> Divergence:
                 record = replace(record, finite_step=record.finite_step + origin)
         records.append(record)
     return merge_divergences(records) or Divergence()
+
+
+def _fails_on_nan_weights(world: World) -> bool:
+    """Return whether the default policy applies, which waits until NaN weights are fatal."""
+    job = world.job
+    return job.watchdog_config.on_divergence is None and job.restarts_on(Detector.ALL) and world.local_command is None
+
+
+def track_nan_weights(world: World) -> JobStatus:
+    """Keep a rollback pending while a script has NaN weights that would fail its job.
+
+    It is recorded before the attempt ends, because the evidence is lost with a pod.
+    """
+    status = world.job.status
+    if status.rollback is not None and not status.rollback.has_nan_weights:
+        return status
+    observed = observe_divergence(world)
+    applies = _fails_on_nan_weights(world) and status.success is None and status.state is not State.COMPLETE
+    if applies and observed.would_be_fatal and not observed.is_fatal:
+        to_step = -1 if observed.finite_step is None else observed.finite_step
+        return update_status(status, rollback=PendingRollback(to_step=to_step, has_nan_weights=True))
+    reports = world.attempt_reports
+    is_decided = observed.is_fatal or (len(reports) >= world.job.nodes and observed != Divergence())
+    if status.rollback is not None and (is_decided or not applies):
+        return update_status(status, rollback=None)
+    return status
+
+
+def refuse_start_after_nan_weights(world: World, selected: CheckpointId | None) -> Plan | None:
+    """Fail a job whose last attempt has ended with NaN weights, unless the selected checkpoint is from before them."""
+    status = world.job.status
+    rollback = status.rollback
+    if rollback is None or not rollback.has_nan_weights or (selected and selected.step <= rollback.to_step):
+        return None
+    cause = "The script had NaN weights when its last attempt ended, and no checkpoint is known to be finite."
+    # A retry is the user's decision, and takes the oldest checkpoint or none.
+    status = update_status(status, rollback=PendingRollback(to_step=max(0, rollback.to_step)))
+    return fail_job(world, status, Reason.DIVERGED, Notice(cause, remedy=SCRIPT_REMEDY))
 
 
 def find_step_to_pin(world: World) -> int | None:

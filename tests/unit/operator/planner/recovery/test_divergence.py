@@ -15,6 +15,8 @@ from ciuic_operator import planner
 from ciuic_operator.model.plan import Plan
 from ciuic_operator.model.status import find_warning
 from tests.support.builders import PATH, PODS, checkpoint, exited_report, job, run_state, status, training_report, world
+from tests.support.failing_job import SCRIPT as DIRECTORY_SCRIPT
+from tests.support.failing_job import SLOTS, FailingJob
 from tests.unit.operator.planner_cases.divergence import ROLLBACK, diverged, rollback_history
 
 SCRIPT: dict[str, Any] = {"command": ["python", "train.py"], "checkpoint": {"path": PATH, "run": "team/tiny"}}
@@ -110,3 +112,40 @@ def test_built_in_trainer_shares_the_setting() -> None:
     plan = decide(observe(None, warnings=warnings), kind={}, onDivergence="Warn")
     assert get_warning(plan) == "Training has diverged."
     assert {directive.rolls_back for directive in plan.directives.values()} == {False}
+
+
+UNDECIDED = replace(TOLERATED, would_be_fatal=True)
+
+
+def train_until_nan(evidence=UNDECIDED, saved=(20, 40, 60), **watchdog):
+    subject = FailingJob(DIRECTORY_SCRIPT | {"watchdog": watchdog}).train(70, *saved)
+    subject.reconcile(*(subject.report(slot, 70, divergence=evidence) for slot in SLOTS))
+    return subject
+
+
+@pytest.mark.parametrize("end", [lambda subject: subject.crash(step=70), lambda subject: subject.lose_pod("Evicted")])
+def test_any_restart_after_nan_weights_uses_the_last_finite_checkpoint(end) -> None:
+    subject = end(train_until_nan())
+    assert subject.restored_steps == [40] and subject.status.rollback is None and subject.status.rollbacks == 0
+    assert subject.train(65, 60).crash(step=65).restored_steps == [40, 60], "later restarts are ordinary ones"
+
+
+@pytest.mark.parametrize(("finite_step", "saved"), [(10, (20, 40)), (None, (20, 40)), (10, ())])
+def test_restart_without_a_finite_checkpoint_fails_but_can_be_retried(finite_step, saved) -> None:
+    subject = train_until_nan(replace(UNDECIDED, finite_step=finite_step), saved).crash(step=70)
+    assert (subject.status.state, subject.status.reason, subject.directives) == (State.FAILED, Reason.DIVERGED, [])
+    subject.restart_request = "again"
+    subject.pods.clear()
+    subject.prepare()
+    assert subject.restart().restored_steps == [min(saved, default=0)]
+
+
+def test_script_that_has_recovered_restarts_from_its_newest_checkpoint() -> None:
+    subject = train_until_nan()
+    subject.reconcile(*(subject.report(slot, 75, divergence=TOLERATED) for slot in SLOTS))
+    assert subject.crash(step=75).restored_steps == [60]
+
+
+@pytest.mark.parametrize(("evidence", "watchdog"), [(TOLERATED, {}), (UNDECIDED, {"onDivergence": "Warn"})])
+def test_nan_weights_that_would_not_fail_the_job_change_no_restart(evidence, watchdog) -> None:
+    assert train_until_nan(evidence, **watchdog).crash(step=70).restored_steps == [60]
