@@ -64,7 +64,7 @@ def time_layer() -> float:
 
     layer = build_layer()
     layer.forward = partial(run_adapted_layer, layer)
-    timer = ComputeTimer(SimpleNamespace(module=layer), SimpleNamespace(is_cpu=True))
+    timer = ComputeTimer(layer, SimpleNamespace(is_cpu=True), world_size=2)
     with timer.measure():
         layer(torch.randn(TOKENS, INPUTS))
     return timer.seconds()
