@@ -14,7 +14,10 @@ COMMANDS = {
     "adapter": ("finetune", "model", "count.jsonl", "--lr", "0.02"),
     "job-file": ("run", "-f", "job.yaml"),
     "mixture": ("run", "-f", "job.yaml"),
-    "script": ("run", "--name", "script", "--", "python", "train.py"),
+    **{
+        kind: ("run", "--name", kind, "--", "python", "train.py")
+        for kind in ("script", "objects-trainer", "objects-lightning", "seed")
+    },
 }
 """The arguments of `deepseekjob` that have started each kind of run. All but `adapter` were stopped with Ctrl+C."""
 
@@ -67,6 +70,9 @@ RUNS = (
     GoldenRun("b5948e6b", "mixture", "mixture", saved_step=3, last_step=114, last_loss=5.4197),
     GoldenRun("b5948e6b", "script", "script", saved_step=7, last_step=40),
     GoldenRun("80e24e47", "finetune", "model-9d84ea", saved_step=3, last_step=150, last_loss=5.3358),
+    GoldenRun("aefa2740", "objects-trainer", "objects-trainer", saved_step=10, last_step=20),
+    GoldenRun("aefa2740", "objects-lightning", "objects-lightning", saved_step=10, last_step=20),
+    GoldenRun("aefa2740", "seed", "seed", saved_step=10, last_step=20),
 )
 
 

@@ -1,8 +1,10 @@
 """Runs that earlier commits have left continue with the same command, and their adapters answer and merge."""
 
 import json
+import os
 import re
 import subprocess
+from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
@@ -11,19 +13,38 @@ from safetensors.torch import load_file, save_file
 
 from deepseekjob.cluster.job_summary import read_status
 from deepseekjob.cluster.machine import Machine
+from tests.support import environments
 from tests.support.golden_runs import GoldenRun, get_run, select_runs
 from tests.support.local_runs import PROGRAM, TIMEOUT_SECONDS, build_environ, call
 
 ANSWERS = {"1429caf1": "01K345\n", "b5948e6b": "010104\n"}
 """What each commit's own `chat` answers with its adapter. The tiny model has only partly learned "012345"."""
+UNDISTURBED_RESULTS = {
+    "objects-trainer": {
+        "batches": 20,
+        "best_loss": 0.173133,
+        "steps": list(range(1, 21)),
+        "average": [0.104224, -0.136086],
+        "weights": [0.193827, -0.066793],
+    },
+    "objects-lightning": {
+        "batches": 20,
+        "best_loss": 0.255467,
+        "steps": list(range(1, 21)),
+        "average": [-0.002655, 0.486438],
+        "weights": [0.290606, 0.708062],
+    },
+    "seed": {"held_out": [23, 32, 26, 77, 34, 45, 20, 43, 51, 24, 20, 40], "weights": [0.381447, -0.137535]},
+}
+"""What each script writes without the job and without a stop. `seed` was given the seed that its stage has recorded."""
 
 
-def continue_run(run: GoldenRun, project: Path) -> str:
+def continue_run(run: GoldenRun, project: Path, env: Mapping[str, str] | None = None) -> str:
     """Repeat the command, check that this run and no other has resumed and completed, and return its new log."""
     machine = Machine(project / "deepseekjob-runs")
     log = machine.get_run(run.name).log
     old_log = log.read_text()
-    result = call(project, *run.command)
+    result = call(project, *run.command, env=env)
     assert result.returncode == 0, result.stdout
     assert [path.name for path in (machine.root / "state").iterdir()] == [run.name], result.stdout
     status = read_status(machine.get_job(run.name))
@@ -50,6 +71,21 @@ def test_trainer_script_continues_after_its_saved_step(run: GoldenRun, tmp_path:
     steps = re.findall(r"finished step (\d+)", continue_run(run, project))
     assert list(map(int, steps)) == list(range(run.saved_step + 1, run.last_step + 1))
     assert (project / "final/model.safetensors").is_file()
+
+
+@pytest.mark.parametrize(
+    "kind", ["objects-trainer", pytest.param("objects-lightning", marks=pytest.mark.suite("frameworks")), "seed"]
+)
+def test_script_gets_its_objects_and_its_seed_back(kind: str, tmp_path: Path) -> None:
+    run = get_run("aefa2740", kind)
+    project = run.unpack(tmp_path)
+    env = {"PATH": f"{environments.install('lightning')}/bin:{os.environ['PATH']}"} if "lightning" in kind else None
+    log = continue_run(run, project, env)
+    steps = re.findall(r"finished step (\d+)", log)
+    assert list(map(int, steps)) == list(range(run.saved_step + 1, run.last_step + 1))
+    # Another CPU may round differently.
+    expected = {name: pytest.approx(value, abs=1e-5) for name, value in UNDISTURBED_RESULTS[kind].items()}
+    assert json.loads((project / "result.json").read_text()) == expected, log
 
 
 @pytest.mark.parametrize("run", select_runs("adapter"), ids=str)
