@@ -390,6 +390,10 @@ class AttemptRunner:
             # The marker comes first, so that a restarted agent never starts the same attempt twice.
             self._marker.write(directive.attempt)
             self._checkpoints.handle_ranks_starting()
+            use = self._checkpoints.assess_use(time.monotonic())
+            if use is not None and use.refused_start is not None:  # The script would start over, and replace its saves.
+                self._record_start_failure(RuntimeError(use.refused_start.cause))
+                return
             self.gpus.handle_ranks_starting()
             start = self.ranks.start(directive)
             spawn(self._finish_start(directive, start), name="start of the ranks")

@@ -215,6 +215,8 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     saves: dict[str, SaveRecord] = {}
     kept: tuple[str, ...] = ()
     """The older saves that a resume needs too."""
+    unclear_files: tuple[str, ...] = ()
+    """A plain loop's files with weights, if the job must name the one with the trained weights and cannot tell it."""
     prefers_newest: bool = False
     """Whether the newest of several files with one name is restored, and not the pod's own. Ray's workers change
     pods."""
@@ -333,7 +335,7 @@ def decode_part(index: bytes) -> CheckpointPart:
             raise DamagedCheckpointError(f"its file index cannot be read: {error}") from error
         subject = f"the list of files at step {outline.checkpoint.step}"
         raise StoreRejectedError(describe_newer_format(subject, error)) from error
-    for name in (part.name, *part.files, *part.directories, *part.saves, *part.kept):
+    for name in (part.name, *part.files, *part.directories, *part.saves, *part.kept, *part.unclear_files):
         if ".." in Path(name).parts:
             raise DamagedCheckpointError(f"its file {name} is outside the checkpoint")
     if any(not Path(name).parts for name in part.files):

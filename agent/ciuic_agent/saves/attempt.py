@@ -2,6 +2,7 @@
 
 import logging
 import math
+import re
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -16,12 +17,13 @@ from ciuic.protocol.variables import DIRECTORY_ENV, RESUME_ENV, build_resume_var
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
 from ciuic_agent.saves.disk import MAX_FILES, UNKNOWN_VOLUME, is_awaited
+from ciuic_agent.saves.patterns import Declarations
 from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.restore.joint import JointRestore
 from ciuic_agent.saves.restore.observer import ResumeObserver
 from ciuic_agent.saves.restore.plan import RangeServer
-from ciuic_agent.saves.resume_files import find_restored_file
+from ciuic_agent.saves.resume_files import find_declared_file, find_restored_file, needs_resume_path
 from ciuic_agent.saves.watch.completion import Offer, View
 from ciuic_agent.saves.watch.coordinator import (
     SILENCE_SECONDS,
@@ -55,6 +57,7 @@ PEER_WAIT_SECONDS = 3.0
 HOLD_SECONDS = 3600.0
 UPDATE_SECONDS = 20.0
 MAX_NAMED_FILES = 3
+MAX_NAME_CHARACTERS = 60
 MAX_MISSED_SAVES = 5
 
 UNSHARED_VOLUME = Finding(
@@ -130,7 +133,11 @@ class Attempt:
         self._is_withdrawn = restore.outcome is not None and restore.outcome.is_withdrawn
         self._own = plan if plan and plan.checkpoint else None
         self._loaded = automatic.build_on(self._own) if automatic else self._own
-        self._restored_file = find_restored_file(self._own, watcher.resume_files) if self._own else None
+        self._restored_file = None
+        if self._own is not None:
+            declarations = Declarations(config.checkpoint_pattern, config.completion_marker, disk.journal.roots)
+            self._restored_file = find_restored_file(self._own, watcher.resume_files)
+            self._restored_file = self._restored_file or find_declared_file(self._own, declarations)
         self._resume = ResumeObserver(self._loaded, directive.slot * config.ranks_per_node) if self._loaded else None
         self.ranges: RangeServer | None = None
         plans = [item for item in (self._own, automatic) if item is not None]
@@ -163,7 +170,10 @@ class Attempt:
         """These two wait for their upload."""
         self.update_at = time.monotonic() + UPDATE_SECONDS
         excess_steps = watcher.newest.excess_steps if watcher.newest else 0
-        self.use = CheckpointUse(newest=self._describe_newest(), excess_steps=excess_steps)
+        newest = self._describe_newest()
+        # An automatic save is loaded without a path.
+        self._refused_start = None if automatic else self._describe_unclear_model(newest)
+        self.use = CheckpointUse(newest=newest, excess_steps=excess_steps, refused_start=self._refused_start)
         self._has_early_update = False
         self.finished_token: str | None = None
         """The checkpoint on which the final update builds that a finished pod stores while other pods still run."""
@@ -473,6 +483,25 @@ class Attempt:
             is_mirrored=part.kind is SaveKind.MIRRORED,
         )
 
+    def _describe_unclear_model(self, newest: ScriptCheckpoint | None) -> Finding | None:
+        """Say why a script that needs a path cannot be started from the newest checkpoint, if that is so."""
+        part = self.watcher.newest
+        if part is None or not part.unclear_files or newest is None or newest.path:
+            return None
+        if not needs_resume_path(self._config):
+            return None
+        # New numbers would make a new warning, with another alert.
+        names = sorted({re.sub(r"\d+", "*", Path(path).name)[-MAX_NAME_CHARACTERS:] for path in part.unclear_files})
+        cause = (
+            f"The job cannot restart, because it cannot tell which file has the trained weights for {RESUME_ENV}. The"
+            f" script has saved weights as {name_files(names)}."
+        )
+        remedy = (
+            "Set checkpoint.pattern to the name of the file to resume from. That needs a checkpoint.directory: if the"
+            " job has none, set both in a new job with the same checkpoint.run. The saves are kept."
+        )
+        return Finding(cause, remedy)
+
     def _describe_use(self, processes: ProcessObserver) -> CheckpointUse:
         watcher = self.watcher
         part = self.watcher.newest
@@ -511,6 +540,7 @@ class Attempt:
             displaced_offset=min(max(0, restored_stages[-1].offset), 2**62) if restored_stages else 0,
             has_other_facts=any(record.has_other_facts for record in processes.observations),
             overridden_edit=max((record.overridden_edit for record in processes.observations), default=""),
+            refused_start=self._refused_start,
             unprotected_save=self._find_unprotected_save(processes),
             has_no_outputs=self.has_left_nothing,
         )
@@ -564,7 +594,9 @@ class Attempt:
             findings.append(UNKNOWN_SHARING)
         elif watcher.newest is not None and config.store is None and len(watcher.newest.slots) < config.nodes:
             findings.append(UNSHARED_VOLUME)
-        if newest is not None and not newest.path:
+        if unclear_model := self._describe_unclear_model(newest):
+            findings.append(unclear_model)
+        elif newest is not None and not newest.path:
             omits_arguments = bool(config.resume_args) and not newest.has_resume_args
             if omits_arguments or needs_declared_save(config.command):
                 findings.append(UNDECLARED_SAVE)

@@ -146,6 +146,8 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         fault_rules.check_launch,
         # The hook has ended the script, so its exit is neither a failure nor a success.
         other_training.refuse_overridden_edit,
+        # No rank was started, and another attempt would be refused too.
+        fault_rules.handle_refused_start,
         # An injected resume is the operator's doing, so its error must not let the script go on or finish.
         fault_rules.handle_failed_injection,
         # Ranks at different steps must not complete the job.

@@ -135,6 +135,8 @@ class Save:
     """The newest file with the model that a plain loop has written so far. A combined report has that of each rank."""
     full_files: tuple[str, ...] = ()
     """The same for the newest file with both the model and the optimizer."""
+    unclear_files: tuple[str, ...] = ()
+    """The files with weights, if none of them is known to have the trained ones. `model_files` is then empty."""
 
     @property
     def known_step(self) -> int:

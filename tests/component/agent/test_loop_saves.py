@@ -116,6 +116,64 @@ async def test_restart_gets_the_path_of_the_newest_file_with_the_optimizer(job: 
     await job.wait_for_training("{root}/full.pt")
 
 
+NEEDS_PATH = {"shared": True, "nodes": 1, "checkpoint_directory": "", "resume_args": ("$(CIUIC_RESUME_FROM)",)}
+SAVE_AVERAGE = "torch.save({key: item * 0.99 for key, item in net.state_dict().items()}, root / 'ema.pt')\n"
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        f"torch.save(net.state_dict(), root / 'model.pt')\n{SAVE_AVERAGE}",
+        "for name, factor in ('model.pt', 1), ('ema.pt', 0.99):\n"
+        "    torch.save({key: item * factor for key, item in net.state_dict().items()}, buffer := io.BytesIO())\n"
+        "    (root / 'new').write_bytes(buffer.getvalue()); os.replace(root / 'new', root / name)\n",
+        "torch.save(net.state_dict(), root / 'model.pt'); net.weight.data *= 2\n"
+        "torch.save(net.state_dict(), root / 'ema.pt'); net.weight.data /= 2\n",
+    ],
+    ids=["plain", "buffered", "swapped"],
+)
+async def test_restart_gets_the_model_and_not_its_average(job: Job, code: str) -> None:
+    await job.launch(LOOP, **NEEDS_PATH)
+    await job.execute(f"step()\n{code}torch.save(optimizer.state_dict(), root / 'adam.pt'); step()")
+    await job.start(max(await job.stop_ranks()))
+    await job.wait_for_training("{root}/model.pt")
+
+    await job.execute(f"step()\n{SAVE_AVERAGE}step()")
+    newest = max(await job.stop_ranks())
+    assert newest.attempt == 2
+    await job.start(newest)
+    await job.execute("assert sys.argv[2:] == [str(root / 'model.pt')], sys.argv")
+
+
+async def test_restart_without_a_known_model_stops_until_a_pattern_names_it(job: Job) -> None:
+    await job.launch(LOOP, **NEEDS_PATH)
+    await job.execute(
+        "step()\nfor name, factor in ('model-1.pt', 1), ('ema-1.pt', 0.99):\n"
+        "    torch.save({'flat.weight': net.weight.flatten() * factor}, root / name)\nstep()"
+    )
+    warned = await job.server.wait_for_report(
+        0, "the warning", lambda r: r.checkpoint_use and r.checkpoint_use.findings
+    )
+    (finding,) = warned.checkpoint_use.findings
+    assert "ema-*.pt, model-*.pt" in finding.cause and "checkpoint.pattern" in finding.remedy
+    await job.wait_for_commit("1.a1")
+    await job.stop_ranks()
+    await job.start(CheckpointId(1, 1))
+    refused = await job.server.wait_for_report(0, "the refusal", lambda r: r.attempt == 2 and r.failure)
+    assert refused.checkpoint_use.refused_start == finding and not refused.ranks
+
+    job.create_pod(0, LOOP, **NEEDS_PATH | {"checkpoint_directory": str(job.roots[0]), "checkpoint_pattern": "model-*"})
+    shutil.rmtree(job.base / "shared")
+    await job.stop_ranks()
+    await job.start(CheckpointId(1, 1))
+    await job.wait_for_training("{root}/model-1.pt")
+
+    job.create_pod(0, LOOP, **NEEDS_PATH | {"resume_args": ("--continue",)})
+    await job.stop_ranks()
+    await job.start(CheckpointId(1, 1))
+    await job.execute("assert sys.argv[2:] == ['--continue'] and (root / 'ema-1.pt').exists()")
+
+
 async def test_save_is_followed_to_another_directory_but_not_to_a_volume(job: Job) -> None:
     volume = job.base / "volume"
     volume.mkdir()

@@ -149,7 +149,8 @@ class CompleteSave(msgspec.Struct, frozen=True, kw_only=True):
     observed_step: int | None = None
     model_files: tuple[str, ...] = ()
     full_files: tuple[str, ...] = ()
-    """See `Save` for these two."""
+    unclear_files: tuple[str, ...] = ()
+    """See `Save` for these three."""
 
 
 def select_report(saves: Sequence[Save], reporters: int) -> Save | None:
@@ -164,6 +165,7 @@ def select_report(saves: Sequence[Save], reporters: int) -> Save | None:
         paths=tuple(sorted({path for save in complete for path in save.paths})),
         model_files=tuple(sorted({path for save in complete for path in save.model_files})),
         full_files=tuple(sorted({path for save in complete for path in save.full_files})),
+        unclear_files=tuple(sorted({path for save in complete for path in save.unclear_files})),
         is_background=any(save.is_background for save in complete),
     )
 
@@ -363,6 +365,7 @@ def _describe(views: Sequence[View], kind: SaveKind, reason: str, report: Save |
         observed_step=report.observed_step if report else None,
         model_files=report.model_files if report else (),
         full_files=report.full_files if report else (),
+        unclear_files=report.unclear_files if report else (),
     )
 
 

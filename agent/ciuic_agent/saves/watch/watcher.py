@@ -30,7 +30,7 @@ from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.processes import Activity, ProcessObserver
 from ciuic_agent.saves.restore.plan import RestorePlan
 from ciuic_agent.saves.restore.preparer import remove_empty_directories
-from ciuic_agent.saves.resume_files import choose_resume_files
+from ciuic_agent.saves.resume_files import choose_resume_files, needs_resume_path
 from ciuic_agent.saves.staging import StagingArea
 from ciuic_agent.saves.watch import completion
 from ciuic_agent.saves.watch.completion import DeclaredSave, Offer, View
@@ -72,6 +72,7 @@ class _Candidate:
     stages: dict[str, TrainingStage]
     kept: Sequence[str]
     digests: tuple[Digest, ...]
+    unclear_files: tuple[str, ...]
     part: CheckpointPart | None = None
 
 
@@ -392,6 +393,7 @@ class Watcher:
             kept=tuple(map(shorten, report.kept)),
             model_files=tuple(map(shorten, report.model_files)),
             full_files=tuple(map(shorten, report.full_files)),
+            unclear_files=tuple(map(shorten, report.unclear_files)),
             observed_step=observed_step,
         )
 
@@ -546,16 +548,22 @@ class Watcher:
             saved &= files.keys()
             stages = self._assign_to_stage(proposal)
             kept = [*map(disk.expand, save.kept), *filter(None, (stage.checkpoint for stage in stages.values()))]
+            unclear: tuple[str, ...] = ()
             if save.kind is SaveKind.OBSERVED and not stages and not disk.is_persistent(disk.base):
                 full = list(map(disk.expand, save.full_files))
                 models = list(map(disk.expand, save.model_files))
-                kept += choose_resume_files(self.resume_files, full=full, models=models, saved=paths)
+                is_unclear = bool(save.unclear_files)
+                kept += choose_resume_files(
+                    self.resume_files, full=full, models=models, saved=paths, is_unclear=is_unclear
+                )
+                if not kept and needs_resume_path(self._config):
+                    unclear = save.unclear_files
             if save.may_be_torn:  # A script that rejects this save must find the one before it in every pod.
                 kept += self._list_last_whole_save()
             record = SaveRecord(SaveKind.DECLARED, proposal.checkpoint, 0)
             files = self._parts.drop_replaced_saves(files, [*paths, *kept], dict.fromkeys(paths, record))
             digests = self._collect_digests(proposal, files)
-            self.candidate = _Candidate(proposal, self._list_reports(), paths, files, stages, kept, digests)
+            self.candidate = _Candidate(proposal, self._list_reports(), paths, files, stages, kept, digests, unclear)
             has_bytes = any(files[path].version.size_bytes for path in saved)
             has_save = save.kind is SaveKind.MIRRORED or save.may_be_torn or has_bytes
             if len(list_members(proposal.volumes, self.slot)) == 1:
@@ -692,6 +700,7 @@ class Watcher:
             slots=list_members(proposal.volumes, self.slot),
             saves={disk.shorten(path): item for path, item in saves.items()},
             kept=tuple(map(disk.shorten, candidate.kept)),
+            unclear_files=candidate.unclear_files,
             prefers_newest=self.activity.uses_ray or UNKNOWN_VOLUME in proposal.volumes,
             stages=tuple(candidate.stages.values()),
             is_confirmed=save.is_confirmed,

@@ -22,9 +22,11 @@ from ciuic_api.status.job import State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import Launch
 from ciuic_operator.model.plan import (
+    Notice,
     Plan,
     build_problem,
     delete_pods,
+    fail_job,
     keep_state,
     make_plan,
     next_attempt,
@@ -139,6 +141,14 @@ def _find_load_fault(world: World, slots: Iterable[int]) -> Fault | None:
             is_injected_load=failure.is_injected,
         )
     return None
+
+
+def handle_refused_start(world: World) -> Plan | None:
+    """Fail a job whose script needs the path of its model, if the agents cannot tell that path."""
+    refusal = next((use.refused_start for use in world.checkpoint_uses if use.refused_start), None)
+    if refusal is None:
+        return None
+    return fail_job(world, world.job.status, Reason.RESUME_FAILED, Notice(refusal.cause, remedy=refusal.remedy))
 
 
 def handle_failed_resume(world: World) -> Plan | None:

@@ -238,23 +238,23 @@ def _read_digest(value: object, name: str = "") -> int:
     if isinstance(value, Mapping):
         return sum(_read_digest(item, f"{name}.{key}") for key, item in value.items() if key != "step")
     total = 0
-    for index, local in enumerate(map(get_local_part, _list_tensors(value))):
+    for index, local in enumerate(map(get_local_part, list_tensors(value))):
         if local is not None:
             total += compute_digest(local.reshape(-1), [Segment(f"{name}.{index}", 0, 0, local.numel())])
     return total
 
 
-def _list_tensors(value: object, depth: int = 0) -> Iterator[Any]:
+def list_tensors(value: object, depth: int = 0) -> Iterator[Any]:
     torch: Any = sys.modules["torch"]
     if isinstance(value, torch.Tensor):
         yield value
     elif isinstance(value, torch.nn.Module):
         yield from value.parameters()
     elif isinstance(value, Mapping):
-        yield from _list_tensors(list(value.values()), depth)
+        yield from list_tensors(list(value.values()), depth)
     elif isinstance(value, (list, tuple)) and depth < 8:
         for item in value:
-            yield from _list_tensors(item, depth + 1)
+            yield from list_tensors(item, depth + 1)
 
 
 def _has_named_weights(value: object, depth: int = 0) -> bool:
@@ -343,8 +343,8 @@ class StateTracker:
     def _list_weights(self, optimizer: Any) -> list[Any]:
         holder = [group["params"] for group in optimizer.param_groups]
         if optimizer in self._models:
-            holder = [tensor for tensor in _list_tensors(self._models[optimizer]()) if tensor.requires_grad]
-        return list(_list_tensors(holder))
+            holder = [tensor for tensor in list_tensors(self._models[optimizer]()) if tensor.requires_grad]
+        return list(list_tensors(holder))
 
     def _find_frozen(self, optimizer: Any) -> set[int]:
         if optimizer in self._models:
@@ -365,7 +365,7 @@ class StateTracker:
         if any(local is None for local in parts) or not any(local.numel() for local in parts):
             return None
         states = {id(key): _read_digest(state) for key, state in optimizer.state.items()}
-        state_parts = [get_local_part(tensor) for tensor in _list_tensors(optimizer.state) if tensor.dim()]
+        state_parts = [get_local_part(tensor) for tensor in list_tensors(optimizer.state) if tensor.dim()]
         is_readable = all(local is not None for local in state_parts)
         pairs = [(_read_digest(weight), states.pop(id(weight), 0)) for weight in weights]
         flat_states = sorted(filter(None, states.values()))  # These belong to an engine's flat copies of the weights.
@@ -479,15 +479,24 @@ class StateTracker:
     def is_training_state(self, content: object) -> bool:
         """Return whether an object is large enough to hold the weights that this process trains."""
         size = sum(tensor.numel() for optimizer in list(self._runs) for tensor in self._list_weights(optimizer))
-        saved_size = sum(math.prod(tensor.shape) for tensor in _list_tensors(content))
+        saved_size = sum(math.prod(tensor.shape) for tensor in list_tensors(content))
         return bool(0 < MIN_SAVED_FRACTION * size <= saved_size)
+
+    def list_trained_weights(self) -> list[list[Any]]:
+        """Return the weights that each optimizer changes. If it keeps a state, they are those that have one."""
+        trained = []
+        for optimizer in list(self._runs):
+            weights = self._list_weights(optimizer)
+            weights = [tensor for tensor in weights if tensor.requires_grad] or weights
+            trained.append([tensor for tensor in weights if optimizer.state.get(tensor)] or weights)
+        return trained
 
     def is_model(self, content: object) -> bool:
         """Return whether an object holds the trained weights, as opposed to a cache of features of the same size."""
         if not self.is_training_state(content):
             return False
         weights = [tensor for optimizer in list(self._runs) for tensor in self._list_weights(optimizer)]
-        saved_shapes = {tuple(tensor.shape) for tensor in _list_tensors(content)}
+        saved_shapes = {tuple(tensor.shape) for tensor in list_tensors(content)}
         # A sharded optimizer has flat weights, so that only the names of a gathered model show what it is.
         return all(tuple(tensor.shape) in saved_shapes for tensor in weights) or _has_named_weights(content)
 

@@ -2,7 +2,7 @@
 
 from msgspec import structs
 
-from ciuic.protocol.records import CheckpointId
+from ciuic.protocol.records import CheckpointId, Finding
 from ciuic_api.reasons import Reason
 from ciuic_api.status.resume import ResumeStatus
 from ciuic_api.wire.messages import CheckpointUse, LoadFailure, ResumeEvidence, Transport, TransportUse
@@ -575,6 +575,16 @@ CASES: tuple[Case, ...] = (
         ),
         Reason.RUN_HAS_OTHER_SETTINGS,
         lambda p: p.status.state is State.FAILED,
+    ),
+    Case(
+        "the file to resume from is unclear",
+        world(
+            job(status()),
+            PODS,
+            {0: exited_report(0, 1, checkpoint_use=CheckpointUse(refused_start=Finding("Unclear.", "Set a pattern.")))},
+        ),
+        Reason.RESUME_FAILED,
+        lambda p: p.status.state is State.FAILED and "Set a pattern." in p.message,
     ),
     Case(
         "a terminating node is drained",

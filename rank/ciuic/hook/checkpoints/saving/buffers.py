@@ -24,6 +24,7 @@ from ciuic.protocol.variables import RESUME_ENV
 from ...observations.paths import resolve
 from ...patching import after_fork, guarded
 from .. import checkpoints
+from .weight_samples import outline_tensor
 
 MAX_BUFFERS = 16
 
@@ -125,13 +126,14 @@ class BufferedSaves:
             builtins.open = io.open = self._open
 
     def end_step(self) -> None:
-        """Forget this thread's buffers. Call this before each step of an optimizer."""
+        """Forget this thread's buffers, and conclude the step's save. Call this before each step of an optimizer."""
         step = self._step
         if step.outlines:
             for candidate in step.candidates:
                 candidate.settle()
             step.outlines = {}
             step.candidates = []
+        checkpoints.reports.begin_update()
 
     def _open_file(self, original: Callable[..., Any], /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if not self._step.outlines or "b" not in mode or not ("w" in mode or "x" in mode):
@@ -162,12 +164,12 @@ class BufferedSaves:
 
 
 def _outline(content: object, depth: int = 0) -> object:
-    """Return a copy with the same keys and shapes, but no data. The content itself would hold its memory too long."""
+    """Return a copy with the same keys, shapes and samples. The content itself would hold its memory too long."""
     torch: Any = sys.modules["torch"]
     if isinstance(content, torch.nn.Module):
         content = dict(content.named_parameters())
     if isinstance(content, torch.Tensor):
-        return torch.empty(content.shape, device="meta")
+        return outline_tensor(content)
     if isinstance(content, Mapping) and depth < 8:
         return {key: _outline(item, depth + 1) for key, item in content.items()}
     if isinstance(content, (list, tuple)) and depth < 8:

@@ -24,7 +24,7 @@ from ...observations.findings import CauseAndRemedy, Findings
 from ...observations.paths import PathLike, resolve
 from ...observations.record import MAX_ENTRIES, SAVE_TIMEOUT_SECONDS, Record
 from ...observations.stages import Stages
-from ...patching import guarded
+from ...patching import guarded, is_capturing
 from ...pending_files import pending_files
 from ...resume.training_stages import IS_NOT_EXACT
 from ...resume.verification import Verification
@@ -107,7 +107,7 @@ class Reports:
         self._verification.read_state(content)
         is_state = names_directory or self._verification.state.is_training_state(content)
         with self._record.lock:
-            self._resume_files.begin_save(path, content if is_state else None, self._verification.state.is_model)
+            self._note_content(path, content if is_state else None, is_background=is_background)
             observations = self._record.observations
             if is_state or self._is_in_saved_step():
                 step = self._stages.job_step or None
@@ -119,6 +119,11 @@ class Reports:
                 written=self._directories.list_written_with([path]),
             )
             self._step_at_last_save = self._stages.job_step
+
+    @guarded
+    def _note_content(self, path: str, content: object, *, is_background: bool) -> None:
+        state = self._verification.state
+        self._resume_files.begin_save(path, content, state, self._stages.job_step, is_background=is_background)
 
     def _is_in_saved_step(self) -> bool:
         """Return whether a plain loop has saved its state since its last step. Further files belong to that save."""
@@ -198,9 +203,20 @@ class Reports:
         """Follow the rename of a file or a directory, and report the new paths if the step of the save still lasts."""
         with self._record.lock:
             self._resume_files.rename(source, target)
-            save = self.last
-            if save is not None and self._is_in_saved_step() and self._resume_files.describe(save) != save:
-                self._record.update(save=self._resume_files.describe(save))
+            self._report_resume_files()
+
+    @guarded
+    def begin_update(self) -> None:
+        """Report which file of the last save has the weights that an optimizer is about to train."""
+        if self._resume_files.awaits_update and not is_capturing():
+            with self._record.lock:
+                self._resume_files.begin_update(self._verification.state)
+                self._report_resume_files()
+
+    def _report_resume_files(self) -> None:
+        save = self.last
+        if save is not None and self._is_in_saved_step() and self._resume_files.describe(save) != save:
+            self._record.update(save=self._resume_files.describe(save))
 
     @guarded
     def note_failure(self, path: PathLike) -> None:

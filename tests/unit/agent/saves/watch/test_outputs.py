@@ -232,4 +232,4 @@ def test_lost_pod_undoes_the_skipped_saves_with_their_directories(tmp_path, monk
     ],
 )
 def test_file_with_the_optimizer_is_preferred_for_a_resume(earlier, full, models, chosen):
-    assert choose_resume_files(earlier, full=full, models=models, saved={"best"}) == chosen
+    assert choose_resume_files(earlier, full=full, models=models, saved={"best"}, is_unclear=False) == chosen
