@@ -73,6 +73,25 @@ class Seed:
 
 
 @dataclass(frozen=True)
+class OptimizerSetting:
+    """One key of an optimizer's parameter groups, such as `weight_decay`."""
+
+    key: str
+    values: tuple[str, ...]
+    """Some of its different values."""
+    checksum: int
+    """Covers its value in each group."""
+
+
+@dataclass(frozen=True)
+class OptimizerSettings:
+    """The numbers with which a script has created an optimizer."""
+
+    group_count: int
+    settings: tuple[OptimizerSetting, ...]
+
+
+@dataclass(frozen=True)
 class TrainingStage:
     """One training loop of a script, such as the fine-tuning before a preference optimization."""
 
@@ -98,7 +117,10 @@ class TrainingStage:
     """The identity that follows from the stage's settings. `identity` is another one if the stage continues one with
     other settings, or if a training with other facts had it first."""
     learning_rates: tuple[float, ...] = ()
-    """The rates with which the script has created the optimizers that have made an update."""
+    """The rates with which the script has created the optimizers that have made an update. They are compared only
+    if the stage has no `optimizers`."""
+    optimizers: tuple[OptimizerSettings, ...] = ()
+    """The optimizers that rank 0 had when the stage began to train. They are no part of its identity."""
     seeds: tuple[Seed, ...] = ()
     """The seeds of the processes that have trained the stage. Each pod keeps only those of its own ranks."""
 
