@@ -208,6 +208,14 @@ class Reason(enum.StrEnum):
             "命令需要另一种启动方式，正在重新启动，不计入重启次数。",
         ),
     )
+    NEW_SEED_NEEDED = Entry(
+        "NewSeedNeeded",
+        Severity.INFO,
+        Text(
+            "The script has skipped a finished training, so it is started again with a new random seed.",
+            "脚本跳过了已完成的训练，正在用新的随机种子重新启动。",
+        ),
+    )
     TRAINING = Entry("Training", Severity.INFO, Text("All ranks are training.", "所有 rank 正在训练。"))
     GROWING = Entry(
         "Growing",

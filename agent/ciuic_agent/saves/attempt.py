@@ -541,6 +541,7 @@ class Attempt:
             has_other_facts=any(record.has_other_facts for record in processes.observations),
             overridden_edit=max((record.overridden_edit for record in processes.observations), default=""),
             refused_start=self._refused_start,
+            needs_new_seed=any(record.needs_new_seed for record in processes.observations),
             unprotected_save=self._find_unprotected_save(processes),
             has_no_outputs=self.has_left_nothing,
         )

@@ -541,6 +541,8 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """The change of an edit, such as "other data", if the script was ended because a resume would override it."""
     refused_start: Finding | None = None
     """Why the ranks were not started: the script needs the path of its model, and the checkpoint does not tell it."""
+    needs_new_seed: bool = False
+    """Whether the script waits for a restart, because its seed is that of a training which it has skipped."""
     unprotected_save: Sentence = ""
     """The path of a save that the script has left on the pod's own disk, outside all directories that are stored."""
     omitted_results: Sentence = ""

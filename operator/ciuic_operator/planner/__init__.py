@@ -154,6 +154,8 @@ RULES: dict[JobPhase, tuple[Rule, ...]] = {
         fault_rules.handle_failed_resume,
         # A diverged script may exit successfully, and a diverged trainer exits with an error.
         divergence.handle_divergence,
+        # The hook holds the script, and ends it if no restart comes. A shell script may hide that exit.
+        fault_rules.renew_seed,
         # Once the ranks have succeeded, no rule below applies, unless a pod is lost before its upload has ended.
         completion.complete_job,
         transport.enforce_required_rdma,

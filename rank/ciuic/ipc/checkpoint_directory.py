@@ -243,6 +243,8 @@ class Observations:
     """Whether it differs only in its `TrainingFacts`, so that `Briefing.accepts_changes` would resume it."""
     overridden_edit: str = ""
     """What an edit has changed, such as "other data", if the process was ended because a resume would override it."""
+    needs_new_seed: bool = False
+    """Whether the process waits for a restart, because its seed is that of a training which it has skipped."""
     reports_saves: bool = False
     """Whether an adapter reports each save of the running stage, so that no other change of files is a save."""
     directories: tuple[str, ...] = ()
@@ -256,7 +258,8 @@ class Observations:
     background_step: int | None = None
     """The step at which the oldest open checkpoint began, if threads write all of them while training goes on."""
     marks: tuple[str, ...] = ()
-    """Facts about stages that later attempts need: `finished/`, `repeated/` or `abandoned/` with an identity."""
+    """Facts about stages that later attempts need: `finished/`, `repeated/`, `abandoned/` or `skipped/` with an
+    identity."""
     save: Save | None = None
     """The save that finished last."""
     digest: Digest | None = None

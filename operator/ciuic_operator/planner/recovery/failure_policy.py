@@ -66,8 +66,8 @@ MISTAKE_TYPES = frozenset(
 """The second of these errors ends a job that has never trained. Each line has one type, with its subclasses or older
 names."""
 MAX_UNCOUNTED_RESTARTS = 3
-"""An exit-code rule exempts this many restarts without progress. Later ones count, so that the job cannot restart
-forever."""
+"""An exit-code rule or the need for a new seed exempts this many restarts without progress. Later ones count, so that
+the job cannot restart forever."""
 RESTARTS_IN_SAME_PODS = 2
 NODE_EVIDENCE_REASONS = frozenset({Reason.GPU_FAULT, Reason.POD_LOST, Reason.NETWORK_PARTITION})
 UNEXPLAINED_REASONS = frozenset(
@@ -139,7 +139,11 @@ def _limit_exemptions(world: World, status: JobStatus, fault: Fault) -> Fault:
     if fault.exit_action is not ExitAction.RESTART_WITHOUT_COUNTING:
         return fault
     failures = list_failures_without_progress(record_failure(world, status, fault))
-    if sum(entry.signature == RESTART_REQUESTED_BY_RANK.name for entry in failures) <= MAX_UNCOUNTED_RESTARTS:
+    exempt = sum(
+        entry.signature == RESTART_REQUESTED_BY_RANK.name or entry.reason == Reason.NEW_SEED_NEEDED
+        for entry in failures
+    )
+    if exempt <= MAX_UNCOUNTED_RESTARTS:
         return fault
     note = f"This failure counts, because {MAX_UNCOUNTED_RESTARTS} uncounted restarts have brought no progress."
     return replace(fault, exit_action=ExitAction.RESTART, cause=join_sentences(fault.cause, note))

@@ -18,6 +18,7 @@ from ciuic_api.launchers import MPI_CAUSE, MPI_LAUNCHERS, MPI_REMEDY, LaunchMode
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.spec.log_rules import BUILTIN_RULES, LogAction
+from ciuic_api.spec.watchdog import ExitAction
 from ciuic_api.status.job import State
 from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.wire.messages import Launch
@@ -164,6 +165,19 @@ def handle_failed_resume(world: World) -> Plan | None:
         return None
     fault = Fault(reason=Reason.RESUME_FAILED, slot=None, cause=resume.cause or "", remedy=resume.remedy)
     return _restart_unresumed(world, fault)
+
+
+def renew_seed(world: World) -> Plan | None:
+    """Restart a script whose next training would repeat the random numbers of one that it has skipped."""
+    if not any(use.needs_new_seed for use in world.checkpoint_uses):
+        return None
+    fault = Fault(
+        reason=Reason.NEW_SEED_NEEDED,
+        slot=None,
+        cause="The script has skipped a finished training, and the next one would repeat its random numbers.",
+        exit_action=ExitAction.RESTART_WITHOUT_COUNTING,
+    )
+    return restart_or_fail(world, world.job.status, fault)
 
 
 def _restart_unresumed(world: World, fault: Fault) -> Plan:

@@ -29,7 +29,7 @@ and knows only parts that come before it:
 Invariants
 ----------
 - No method raises an error in the script, except `restored.fetch_ranges` and `verification.begin_update`, after which
-  it cannot continue correctly. Only `resume` ends the process.
+  it cannot continue correctly. Only `resume` and `skipped_stages` end the process.
 - Every wait for the agent has a deadline, after which the script continues.
 """
 
@@ -51,7 +51,7 @@ from ..observations.record import Record
 from ..observations.stages import Stages
 from ..patching import after_fork, guarded
 from ..pending_files import pending_files
-from ..resume import seeds
+from ..resume import seeds, skipped_stages
 from ..resume.decision import Resume
 from ..resume.loads import Loads
 from ..resume.restored import RestoredCheckpoint
@@ -163,6 +163,8 @@ class CheckpointEvents:
         checkpoint = self.resume.choose_checkpoint(
             new, requested, is_trial=is_trial, has_whole_state=has_whole_state, obstacle=obstacle
         )
+        is_resumed = bool(checkpoint or (requested and new.previous and new.previous.checkpoint))
+        skipped_stages.restart_if_skipped(self.record, self.stages, new.stage, is_resumed=is_resumed)
         self.resume.check_other_training(new, requested)
         if checkpoint is not None and can_change_directory:
             new.return_to_directory()

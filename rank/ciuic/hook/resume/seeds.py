@@ -7,6 +7,7 @@ Invariants
 ----------
 - A generator is seeded when its module is imported, so the script's own seed comes later and wins.
 - A number serves once in an attempt. Otherwise the runs of a shell loop, or the trials of a search, would be equal.
+- A number is not repeated once the script has skipped a training that had it. See `skipped_stages`.
 - Forked children, and the generators of GPUs, are left alone.
 """
 
@@ -16,7 +17,7 @@ import fcntl
 import os
 import sys
 import zlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,8 +28,10 @@ from ciuic.protocol.records import AutomaticResume, Finding
 
 from ..launcher_support import read_topology
 from ..patching import after_import, guarded
+from .draws import Draws
 
-GENERATORS = ("random", "numpy.random", "torch")
+GENERATORS = {"random": "Random", "numpy.random": "seed", "torch": "default_generator"}
+"""The modules with a global generator, each with an attribute by which it is recognized."""
 CODE = "-c"
 """Stands for the program of an interpreter that gets its code as an argument or from its input."""
 NOT_REPEATED = Finding(
@@ -40,15 +43,17 @@ NOT_REPEATED = Finding(
 _seed: Seed | None = None
 _generators: set[str] = set()
 """The modules whose generators the hook seeds in this process."""
+_draws: Draws | None = None
+"""The use of the number, if it is a repeated one and the script has finished a training that it may now skip."""
 
 
 @guarded
 def install(directory: Path, program: str | None, arguments: Sequence[str]) -> None:
     """Choose the number of a new interpreter, and seed each generator when the script imports it."""
-    global _seed
+    global _seed, _draws
     # The interpreter's options, and the directory of a project that has moved, make no other program.
     position = next((index + 1 for index, word in enumerate(arguments) if program and word.endswith(program)), 0)
-    _seed = _take_seed(directory, program or CODE, zlib.crc32(os.fsencode("\0".join(arguments[position:]))))
+    _seed, _draws = _take_seed(directory, program or CODE, zlib.crc32(os.fsencode("\0".join(arguments[position:]))))
     # The user's own `sitecustomize` has run already, and may have seeded what it has imported.
     _generators.update(name for name in GENERATORS if not {name, "sitecustomize"} <= sys.modules.keys())
     os.register_at_fork(after_in_child=_generators.clear)
@@ -62,21 +67,26 @@ def restart(directory: Path, seeded: Collection[str]) -> set[str]:
 
     `seeded` are the modules that an installed package has seeded before the fork point.
     """
-    global _seed
+    global _seed, _draws
     inherited = _seed
-    _seed = None  # After an error, no stage may record the parent's number.
+    _seed = _draws = None  # After an error, no stage may record the parent's number.
     if inherited is None:
         return set()
-    _seed = _take_seed(directory, inherited.program, inherited.arguments)
-    if _seed.number != inherited.number:  # Otherwise the state is right, even if an import has drawn from it.
-        for name in _generators.difference(seeded):
-            _seed_generator(name, sys.modules.get(name))
+    _seed, _draws = _take_seed(directory, inherited.program, inherited.arguments)
+    for name in _generators.difference(seeded):
+        # With the same number the state is right, even if an import has drawn from it.
+        _seed_generator(name, sys.modules.get(name), keeps_state=_seed.number == inherited.number)
     return _generators
 
 
 def list_own_seeds() -> tuple[Seed, ...]:
     """Return the `TrainingStage.seeds` of this process. A forked child has those of its parent."""
     return () if _seed is None else (_seed,)
+
+
+def find_used_seed() -> Seed | None:
+    """Return the seed of this process if it may be that of a skipped training, and the script depends on it."""
+    return _seed if _draws is not None and _draws.uses_number() else None
 
 
 def find_defect(saved: TrainingStage, stage: TrainingStage) -> Finding | None:
@@ -87,53 +97,80 @@ def find_defect(saved: TrainingStage, stage: TrainingStage) -> Finding | None:
     return NOT_REPEATED if numbers and _seed.number not in numbers else None
 
 
-def _seed_generator(name: str, module: Any) -> None:
-    if _seed is None or name not in _generators:
+def _seed_generator(name: str, module: Any, *, keeps_state: bool = False) -> None:
+    # The script may have its own module of any of these names.
+    if _seed is None or name not in _generators or not hasattr(module, GENERATORS[name]):
         return
-    number = _seed.number
-    # `torch.manual_seed` would also give all GPUs one seed. The script may have its own module of any of these names.
-    if name == "torch" and hasattr(module, "default_generator"):
-        module.default_generator.manual_seed(number)
-    elif name == "numpy.random" and hasattr(module, "seed"):
+    if not keeps_state:
+        _set_number(name, module, _seed.number)
+    if _draws is not None:
+        _draws.watch(name)
+
+
+def _set_number(name: str, module: Any, number: int) -> None:
+    if name == "torch":
+        module.default_generator.manual_seed(number)  # `torch.manual_seed` would also give all GPUs one seed.
+    elif name == "numpy.random":
         module.seed(divmod(number, 2**32))  # `random` takes the halves in the other order, so the two streams differ.
-    elif name == "random" and hasattr(module, "Random"):
+    else:
         module.seed(number)
 
 
-def _take_seed(directory: Path, program: str, arguments: int) -> Seed:
-    """Return a recorded or a fresh seed, and add this start to the attempt's list for its rank and program."""
+def _take_seed(directory: Path, program: str, arguments: int) -> tuple[Seed, Draws | None]:
+    """Return a recorded or a fresh seed with its `_draws`, and add this start to the list for its rank and program."""
     rank = _read_rank()
-    recorded = [seed for seed in _list_recorded(directory) if (seed.rank, seed.program) == (rank, program)]
+    briefing = read_instruction(directory, Briefing) or Briefing("")
     with (directory / f"seeds-{rank}-{zlib.crc32(os.fsencode(program))}").open("a+") as file:
         fcntl.lockf(file, fcntl.LOCK_EX)
         file.seek(0)
         earlier = [tuple(map(int, line.split())) for line in file]
         repetition = sum(start[0] == arguments for start in earlier)
-        matches = [seed for seed in recorded if (seed.arguments, seed.repetition) == (arguments, repetition)]
-        if not matches and not earlier and program != CODE and len({seed.number for seed in recorded}) == 1:
-            # If the program had run before its training, as with `--prepare`, this start may be that other one.
-            matches = [seed for seed in recorded if seed.is_first]
-        if matches and all(start[1] != matches[-1].number for start in earlier):
-            number, is_first = matches[-1].number, matches[-1].is_first and not earlier
-        else:
-            number, is_first = int.from_bytes(os.urandom(7), "big"), not earlier
-        file.write(f"{arguments} {number}\n")
-    return Seed(rank, program, arguments, repetition, is_first, number)
+        seed = Seed(rank, program, arguments, repetition, not earlier, int.from_bytes(os.urandom(7), "big"))
+        match = _find_recorded(briefing, seed)
+        draws = None
+        if match and all(start[1] != match.number for start in earlier):
+            seed = Seed(rank, program, arguments, repetition, match.is_first and not earlier, match.number)
+            if any(mark.startswith("finished/") for mark in briefing.marks):
+                draws = Draws(seed.number)
+        file.write(f"{arguments} {seed.number}\n")
+    return seed, draws
 
 
-def _list_recorded(directory: Path) -> list[Seed]:
-    """Return the seeds of the restored stages whose checkpoints the job would load for the script, oldest first."""
-    briefing = read_instruction(directory, Briefing)
-    if briefing is None or briefing.automatic_resume is AutomaticResume.DISABLED:
+def _find_recorded(briefing: Briefing, start: Seed) -> Seed | None:
+    """Return the seed of the earlier process whose place a new one takes."""
+
+    def list_seeds(stages: Iterable[TrainingStage]) -> list[Seed]:
+        seeds = (seed for stage in stages for seed in stage.seeds)
+        return [seed for seed in seeds if (seed.rank, seed.program) == (start.rank, start.program)]
+
+    skipped = list_seeds(stage for stage in briefing.stages if f"skipped/{stage.identity}" in briefing.marks)
+    spent = {seed.number for seed in skipped}
+    stages = _list_resumable(briefing)
+    recorded = list_seeds(stages)
+    unfinished = list_seeds(stage for stage in stages if f"finished/{stage.identity}" not in briefing.marks)
+    matches = [seed for seed in recorded if (seed.arguments, seed.repetition) == (start.arguments, start.repetition)]
+    if any(seed.arguments == start.arguments for seed in skipped):
+        # A loop that skips runs of one command counts the others anew, so the next run is the unfinished one.
+        matches += [seed for seed in unfinished if seed.arguments == start.arguments]
+    numbers = {seed.number for seed in recorded} - spent
+    if not matches and start.is_first and start.program != CODE and len(numbers) == 1:
+        # If the program had run before its training, as with `--prepare`, this start may be that other one.
+        matches = [seed for seed in unfinished if seed.is_first]
+    return next((seed for seed in reversed(matches) if seed.number not in spent), None)
+
+
+def _list_resumable(briefing: Briefing) -> list[TrainingStage]:
+    """Return the restored stages whose checkpoints the job would load for the script, oldest first."""
+    if briefing.automatic_resume is AutomaticResume.DISABLED:
         return []
     identities = {stage.identity for stage in briefing.stages}
-    seeds: list[Seed] = []
+    stages = []
     for stage in briefing.stages:
         has_twin = f"repeated/{stage.identity}" in briefing.marks or f"{stage.checksum}-1" in identities
         is_refused = stage.defect is not None and briefing.automatic_resume is AutomaticResume.EXACT_ONLY
         if stage.checkpoint and not (has_twin or is_refused or f"abandoned/{stage.identity}" in briefing.marks):
-            seeds += stage.seeds
-    return seeds
+            stages.append(stage)
+    return stages
 
 
 def _read_rank() -> int:
