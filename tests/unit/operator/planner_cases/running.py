@@ -587,6 +587,16 @@ CASES: tuple[Case, ...] = (
         lambda p: p.status.state is State.FAILED and "Set a pattern." in p.message,
     ),
     Case(
+        "the script needs a new seed",
+        world(
+            job(status()),
+            PODS,
+            {0: exited_report(0, 0, checkpoint_use=CheckpointUse(needs_new_seed=True)), 1: exited_report(1, 0)},
+        ),
+        Reason.NEW_SEED_NEEDED,
+        lambda p: p.status.state is State.RESTARTING and not p.status.failures_without_progress,
+    ),
+    Case(
         "a terminating node is drained",
         world(
             job(status()),
