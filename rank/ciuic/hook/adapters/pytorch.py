@@ -22,7 +22,7 @@ from ..checkpoints import checkpoints
 from ..checkpoints.saving.buffers import buffered_saves
 from ..divergence import divergence
 from ..heartbeats import heartbeats
-from ..patching import before_call, get_argument, guarded, is_compiling, replace_argument, wrap
+from ..patching import after_call, before_call, get_argument, guarded, is_compiling, replace_argument, wrap
 from ..pending_files import pending_files
 from ..requested_saves.file_pool import pooled_writer
 from ..resume import local_evidence, state_digest
@@ -125,6 +125,14 @@ def _attach_optimizers(torch: Any) -> None:
     wrap(getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler, "step", _take_scaled_step)
     scheduler = getattr(torch.optim.lr_scheduler, "LRScheduler", None)
     before_call(scheduler, "_initial_step", lambda self: state_digest.schedulers.add(self))
+    _attach_settings(torch.optim.Optimizer, scheduler)
+
+
+def _attach_settings(optimizer: type, scheduler: type | None) -> None:
+    resume = checkpoints.resume
+    after_call(optimizer, "__init__", lambda self, *_, **__: resume.new_optimizers.note_constructor(self))
+    after_call(optimizer, "add_param_group", lambda self, *_, **__: resume.new_optimizers.note_new_group(self))
+    before_call(scheduler, "_initial_step", lambda self: resume.new_optimizers.note_scheduler(self.optimizer))
 
 
 def _save(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -5,7 +5,7 @@
 - The stage gets that stage's checkpoint.
 - The stage is *refused* its progress, with a cause and a remedy.
 - The stage is another training. If it begins in the place of an unfinished one, that one is *displaced*.
-- The checkpoint would override an edit of the job, or another learning rate. The
+- The checkpoint would override an edit of the job, or of an optimizer's settings. The
   process ends, and the user chooses.
 
 A script may still load a checkpoint by itself. So a refusal, or a displacement within one directory, is reported only
@@ -22,14 +22,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
-from ciuic.ipc.checkpoint_directory import TrainingStage
+from ciuic.ipc.checkpoint_directory import OptimizerSettings, TrainingStage
 from ciuic.protocol.records import Finding
 
 from ..observations.findings import CauseAndRemedy, Findings
 from ..observations.paths import is_below, resolve
 from ..observations.record import Record
 from ..observations.stages import Stages
-from ..patching import guarded, log
+from ..patching import find_distributed, guarded, log
+from .optimizer_settings import NewOptimizers, describe_overridden, summarize
 from .training_changes import OTHER_SETTINGS, Author
 from .training_stages import NewStage, describe_other_training
 
@@ -59,8 +60,13 @@ class Resume:
         """The unfinished stage in whose place the running one is about to train."""
         self._difference = ""
         """How the running stage differs from the one whose checkpoint it would have been given."""
+        self.new_optimizers = NewOptimizers()
+        self._awaits_optimizers = False
+        """Whether the running stage has yet to record its optimizers."""
+        self._saved_optimizers: tuple[OptimizerSettings, ...] = ()
+        """The settings that the running stage must have, because it continues their stage for the script."""
         self._checks_rate = False
-        """Whether the running stage continues one for the script whose learning rates it must have."""
+        """Whether it must have the learning rates of such a stage, which has recorded nothing else."""
         self._is_rate_tuned = False
         self._origin = ""
         """The origin of the running stage. It is recorded only once the edit is known not to be overridden."""
@@ -85,6 +91,8 @@ class Resume:
         """
         self._difference = ""
         self._checks_rate = False
+        self._saved_optimizers = ()
+        self._awaits_optimizers = True
         self._origin = new.stage.origin
         checkpoint = self._find_checkpoint(new, is_trial, has_whole_state, obstacle)
         if checkpoint is not None and not requested and not self._is_same_training(new):
@@ -104,9 +112,12 @@ class Resume:
         author, self._difference = new.compare(previous)
         if author is Author.EDIT and self._difference:
             self._refuse_edit(self._difference)
-        if author is not None and not self._difference and previous.learning_rates:  # The optimizers may not exist yet.
-            self._checks_rate = True
-            new.stage = replace(new.stage, origin=previous.origin, learning_rates=previous.learning_rates)
+        if author is not None and not self._difference and (previous.optimizers or previous.learning_rates):
+            # The optimizers may not exist yet. Until they are compared, a save must keep the old record.
+            self._checks_rate = not previous.optimizers
+            self._saved_optimizers = saved = previous.optimizers if _is_first_rank() else ()
+            rates = previous.learning_rates if self._checks_rate else ()
+            new.stage = replace(new.stage, origin=previous.origin, learning_rates=rates, optimizers=saved)
         return not self._difference
 
     def note_tuned_rate(self) -> None:
@@ -114,12 +125,31 @@ class Resume:
         self._is_rate_tuned = True
 
     @guarded
+    def check_optimizers(self) -> None:
+        """Record the settings of the stage's optimizers, and end the process if the checkpoint has overridden any.
+
+        Call this after the load and before the first batch. Only rank 0 acts, because each rank may have other groups.
+        The others cannot complete a step without it.
+        """
+        stage = self._stages.current
+        is_awaited = self._awaits_optimizers
+        self._awaits_optimizers = False
+        if stage is None or stage.facts is None or not is_awaited or not _is_first_rank():
+            return
+        created = self.new_optimizers.list_newest()
+        if change := describe_overridden(self._saved_optimizers, created, is_rate_tuned=self._is_rate_tuned):
+            self._refuse_edit(change)
+        self._stages.replace_current(replace(stage, optimizers=tuple(summarize(each.groups) for each in created)))
+
+    @guarded
     def check_learning_rate(self, optimizer: object) -> None:
-        """Record the rate with which an optimizer was created, and end the process if the checkpoint overrides it.
+        """Record an optimizer's default rate, and compare it if the checkpoint has no record of the other settings.
 
         Call this before each update. A checkpoint replaces the rates of the optimizer's groups, but not its defaults.
         """
         stage = self._stages.current
+        if stage is None or not self._awaits_optimizers:  # An engine may take a step to create the optimizer's state.
+            self.new_optimizers.discard(optimizer)
         if stage is None or stage.facts is None:
             return
         rate = getattr(optimizer, "defaults", {}).get("lr")
@@ -219,6 +249,11 @@ class Resume:
             remedy = "It starts over. To let it continue, give each start the same model, data and settings."
         self._findings.add(Finding(cause, remedy, affects_resume=True))
         self._stages.mark_abandoned(displaced)
+
+
+def _is_first_rank() -> bool:
+    distributed = find_distributed()
+    return not distributed or distributed.get_rank() == 0
 
 
 def _has_rate(optimizer: object, rate: float) -> bool:

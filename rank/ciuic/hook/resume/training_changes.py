@@ -9,8 +9,8 @@ stages decide what a difference in their model, data or settings means:
 | The same job with another program | An edit, which the checkpoint would override | stops the job |
 | Another job or world size | A fork, or data that each rank holds a part of | takes place |
 
-A fact that either stage lacks is no difference. Another learning rate stops the job in both of the first two cases,
-because a file or a ConfigMap can change it without an edit of the job.
+A fact that either stage lacks is no difference. Other `optimizer_settings` stop the job in both of the first two
+cases, because a file or a ConfigMap can change them without an edit of the job.
 """
 
 from __future__ import annotations

@@ -127,7 +127,8 @@ class Verification:
     # --- Batches ---
 
     def note_first_step(self, *, has_resumed: bool) -> None:
-        """Expect the first batch of a stage, if the stage has resumed."""
+        """Check a stage's optimizers, and expect its first batch if it has resumed."""
+        self._resume.check_optimizers()
         self._batch_follows_save = False
         self._batch_follows_resume = has_resumed
 
