@@ -15,7 +15,7 @@ SEED_ADVICE = "If the script draws its data with a generator of its own, such as
 
 
 def refuse_overridden_edit(world: World) -> Plan | None:
-    """Fail a job whose script was ended before its first update, because the checkpoint would override an edit."""
+    """Fail a job whose script was ended before it trained, because the checkpoint would override an edit."""
     job = world.job
     change = next((use.overridden_edit for use in world.checkpoint_uses if use.overridden_edit), None)
     if change is None:
@@ -24,13 +24,13 @@ def refuse_overridden_edit(world: World) -> Plan | None:
     if world.is_attended:
         remedy = (
             "To start from step 0 with the change, use --name NEW_NAME and another output directory. To continue with"
-            f" the checkpoint's weights and learning rate, undo the change or add --resume {job.name}."
+            f" the checkpoint's weights and optimizer settings, undo the change or add --resume {job.name}."
         )
     else:
         new_run, same_run = suggest_run_choices(job.namespace, job.name)
         remedy = (
             f"To start from step 0 with the change, run `{new_run}`. To continue with the checkpoint's weights and"
-            f" learning rate, run `{same_run}`, or undo the edit if you have edited the job."
+            f" optimizer settings, run `{same_run}`, or undo the edit if you have edited the job."
         )
     return fail_job(world, job.status, Reason.RUN_HAS_OTHER_SETTINGS, Notice(cause, remedy=remedy))
 
