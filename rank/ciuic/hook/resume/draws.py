@@ -87,4 +87,6 @@ def _is_called_by_script() -> bool:
     frame: FrameType | None = sys._getframe()
     while frame is not None and str(frame.f_globals.get("__name__")).startswith("ciuic.hook."):
         frame = frame.f_back
-    return frame is not None and not is_installed(frame.f_code.co_filename)
+    if frame is None:
+        return False
+    return frame.f_globals.get("__name__") == "__main__" or not is_installed(frame.f_code.co_filename)
