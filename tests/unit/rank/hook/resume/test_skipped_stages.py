@@ -14,9 +14,12 @@ from ciuic.ipc.checkpoint_directory import Briefing
 SCRIPT = """
 import os, pickle, random, sys
 from ciuic.hook.checkpoints import checkpoints
-from ciuic.hook.resume import skipped_stages
+from ciuic.hook.resume import seeds, skipped_stages
 from ciuic.ipc import attempt_directory, processes
 
+if directory := os.environ.get("WARM_ATTEMPT"):  # As at a fork point.
+    os.environ[attempt_directory.ATTEMPT_DIR] = directory
+    seeds.restart(attempt_directory.get_attempt_dir(), ())
 attempt_directory.write_instruction(attempt_directory.get_attempt_dir(), processes.Reply(10**6), os.getpid())
 skipped_stages.RESTART_TIMEOUT_SECONDS = 0
 values = {}
@@ -61,9 +64,11 @@ class Job:
         directory.mkdir()
         write_instruction(directory, Briefing("uid", tuple(self.stages.values()), marks=self.marks))
         members = [member for member in members if member.isupper() or not (self.base / f"{member}.done").exists()]
-        for group in ["".join(members)] if self.loop == "python" else members:
+        for group in ["".join(members)] if self.loop in ("python", "warm") else members:
             command = [sys.executable, "train.py", *(["--run", group] if self.loop == "argument" else [])]
             environ = os.environ | self.variables | {ATTEMPT_DIR: str(directory), "MEMBERS": group, "KILLED": killed}
+            if self.loop == "warm" and self.attempts > 1:
+                environ |= {ATTEMPT_DIR: str(self.base / "attempt-1"), "WARM_ATTEMPT": str(directory)}
             result = subprocess.run(command, cwd=self.base, env=environ, capture_output=True, check=True)
             assert b"hook ignored" not in result.stderr, result.stderr
             values, seen = pickle.loads(result.stdout)
@@ -95,7 +100,7 @@ def test_members_differ_after_a_kill(tmp_path, loop, restarts, is_saved):
     assert len(set(job.values.values())) == 5
 
 
-@pytest.mark.parametrize("loop", ["python", "variable", "argument"])
+@pytest.mark.parametrize("loop", ["python", "warm", "variable", "argument"])
 def test_new_seed_is_repeated_in_its_turn(tmp_path, loop):
     job = Job(tmp_path, loop)
     job.run("abcd", "b")
