@@ -134,7 +134,7 @@ class ChunkWriter:
         for name, entry in part.files.items():
             file = identified[name]
             stored = self._locate(file, entry)
-            if stored is None and entry.role is FileRole.SAVE:
+            if stored is None and entry.role.is_needed:
                 raise FileChangedError(name)
             if stored is None and Path(file.path).exists():
                 if entry.role.is_saved and not part.name:  # It may hold the state.

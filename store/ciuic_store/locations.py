@@ -266,7 +266,7 @@ def list_saved_files(reader: ShardReader, least_kind: SaveKind = SaveKind.FRAMEW
     first = locations[0].part
     found: dict[str, Location] = {}
     for location in locations:
-        for name, entry in location.part.files.items():
+        for name, entry in location.part.script_files.items():
             is_wanted = first.kind < least_kind or entry.role is FileRole.SAVE
             if is_wanted and (name not in found or entry.step > found[name].part.files[name].step):
                 found[name] = location

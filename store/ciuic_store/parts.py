@@ -115,6 +115,13 @@ class FileRole(enum.IntEnum):
     """It grows by appending, and is stored up to its length."""
     OLDER_SAVE = 3
     SAVE = 4
+    STATE = 5
+    """It has what the hook keeps apart from a save. It is no file of the script, and its name is no path."""
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the checkpoint cannot be resumed without the file."""
+        return self >= FileRole.SAVE
 
     @property
     def is_saved(self) -> bool:
@@ -268,6 +275,10 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     def has_directory(self) -> bool:
         """Whether `root` is a checkpoint directory. Otherwise, all names are absolute."""
         return self.root != self.workspace or self.root in self.signed_directories
+
+    @property
+    def script_files(self) -> dict[str, FileEntry]:
+        return {name: entry for name, entry in self.files.items() if entry.role is not FileRole.STATE}
 
     def get_path(self, name: str) -> str:
         """Return the absolute path that a file had in the pod that stored it."""

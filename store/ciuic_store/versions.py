@@ -207,7 +207,7 @@ def merge_parts(version: Version) -> list[VersionFile]:
     for slot, location in sorted(version.parts.items()):
         part = location.part
         bases = _list_bases(part)
-        for name, entry in part.files.items():
+        for name, entry in part.script_files.items():
             path = part.get_path(name)
             files = volumes.setdefault(min(part.slots) if _is_shared(part, path) else slot, {})
             if path not in files or entry.version.modified_ns > files[path].entry.version.modified_ns:

@@ -87,6 +87,9 @@ class Script(ProcessObserver):
         self.after_listing()
         return dict(self.open_files)
 
+    def announce_states(self, directory: Path) -> None:
+        self.state_directory = directory
+
     def report(self, **changes: Any) -> None:
         self.activity = replace(self.activity, **changes)
 

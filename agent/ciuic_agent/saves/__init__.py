@@ -12,5 +12,6 @@ mirrored. `source.py` is the entry point, and `attempt.py` runs these packages f
 The other modules serve several of them. `disk.py` lists the directories, `processes.py` reads what the hook reports,
 and `staging.py` holds a part until it is uploaded. `patterns.py` and `exclusions.py` judge paths, and `named_paths.py`
 finds those in the command. `periods.py` tells when a file was written, `evidence.py` by whom, and `file_policy.py`
-whether the agent may change it. `resume_files.py` chooses the file from which a plain loop resumes.
+whether the agent may change it. `resume_files.py` chooses the file from which a plain loop resumes, and
+`states.py` adds what the hook keeps apart from a framework's save.
 """

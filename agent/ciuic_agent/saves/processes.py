@@ -15,7 +15,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ciuic.ipc import processes
+from ciuic.ipc import processes, state_files
+from ciuic.ipc.atomic_files import link_atomically
 from ciuic.ipc.attempt_directory import Fact
 from ciuic.ipc.checkpoint_directory import (
     BatchDigest,
@@ -156,11 +157,15 @@ class ProcessObserver:
             if skips_saves:
                 Fact.SKIPS_SAVES.record(self._directory)
 
+    def announce_states(self, directory: Path) -> None:
+        """Tell the processes where they keep what the job adds to a save."""
+        link_atomically(self._directory / state_files.LINK_NAME, str(directory))
+
     # --- What the processes have reported ---
 
     def list_stages(self) -> list[TrainingStage]:
         """Return the stages that have begun, the most recent one last. Each has the seeds of all local ranks."""
-        stages = {}
+        stages: dict[str, TrainingStage] = {}
         seeds: dict[str, dict[int, Seed]] = {}
         latest = None
         for record in self.observations:
@@ -168,7 +173,8 @@ class ProcessObserver:
                 by_rank = seeds.setdefault(stage.identity, {})
                 by_rank.update({seed.rank: seed for seed in stage.seeds})
                 in_order = tuple(by_rank[rank] for rank in sorted(by_rank))
-                stages[stage.identity] = latest = replace(stage, seeds=in_order)
+                optimizers = stage.optimizers or stages.get(stage.identity, stage).optimizers  # Only rank 0 has them.
+                stages[stage.identity] = latest = replace(stage, seeds=in_order, optimizers=optimizers)
         return sorted(stages.values(), key=lambda stage: (stage == latest, stage.offset))
 
     def list_directories(self) -> list[str]:

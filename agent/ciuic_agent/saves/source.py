@@ -54,7 +54,7 @@ from ciuic_store.chunks import ChunkWriter
 from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
-from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileChangedError, FileRole, SaveKind
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileChangedError, SaveKind
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartHolder, ShardObject, Tiers, list_snapshots
@@ -543,7 +543,7 @@ class ScriptSource(CheckpointSource):
 
 def _list_versions(part: CheckpointPart) -> tuple[object, ...]:
     """Return what must differ for an update to be worth its upload."""
-    files = {name: (entry.version, entry.mode) for name, entry in part.files.items()}
+    files = {name: (entry.version, entry.mode) for name, entry in part.script_files.items()}
     return part.token, files, part.directories, part.deleted_inputs
 
 
@@ -555,7 +555,7 @@ def _list_postponed(part: CheckpointPart, *, is_urgent: bool) -> set[str]:
     older = {name for name, save in part.saves.items() if save.kind is SaveKind.FRAMEWORK}
     postponed = set()
     for name, entry in part.files.items():
-        may_be_state = entry.role is FileRole.SAVE or (entry.role.is_saved and not part.name)
+        may_be_state = entry.role.is_needed or (entry.role.is_saved and not part.name)
         may_wait = (
             not may_be_state and not is_within_any(name, part.kept) and (is_urgent or find_container(name, older))
         )

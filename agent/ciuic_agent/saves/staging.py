@@ -9,7 +9,7 @@ import hashlib
 import heapq
 import logging
 import os
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from ciuic.protocol.records import CheckpointId
+from ciuic_agent.saves import states
 from ciuic_agent.saves.disk import Disk, copy_file, move_file, read_record
 from ciuic_agent.saves.patterns import list_numbers
 from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, FileVersion, LocalPart, read_version
@@ -58,6 +59,8 @@ class StagingArea:
         """The links and copies by `identify_file`."""
         self._backups: Set[str] = frozenset()
         """Those of them that are backups of open databases, and are needed even if no part has them."""
+        self._states: Set[str] = frozenset()
+        """The same for the hook's files that the next part may have."""
 
     def load(self) -> None:
         """Take over the parts that this slot's previous pod has left on the volume."""
@@ -171,6 +174,19 @@ class StagingArea:
         with suppress(OSError):
             held.unlink()
 
+    def hold_states(self, entries: Mapping[str, FileEntry]) -> dict[str, FileEntry]:
+        """Link or copy the hook's files, and return the entries of those that are intact. The hook never edits one."""
+        for name, entry in entries.items():
+            source = states.get_path(self._disk, name)
+            if self.find_copy(name, entry) is None:
+                held = source.parent.with_name("held") / f"{identify_file(name, entry)}.copy"
+                with suppress(OSError):
+                    held.parent.mkdir(parents=True, exist_ok=True)
+                    copy_file(source, held, may_link=True)
+                    self._held[held.stem] = held
+        self._states = {identify_file(name, entry) for name, entry in entries.items()}
+        return {name: entry for name, entry in entries.items() if self.find_copy(name, entry)}
+
     def has_room(self, copy_bytes: int) -> bool:
         """Return whether a copy leaves the script enough space for its saves, or for as much as is copied."""
         save_bytes = self.parts[max(self.parts)].saved_bytes if self.parts else 0
@@ -242,6 +258,7 @@ class StagingArea:
         if self._disk.measure_free_bytes() >= newest.saved_bytes:
             return
         occupying = {key for key, path in self._held.items() if path.exists() and path.stat().st_nlink == 1}
+        occupying -= self._list_state_keys()
         for keys in (occupying - _list_keys(newest.part), occupying):
             if keys and self._disk.measure_free_bytes(is_exact=True) < newest.saved_bytes:
                 logger.info(
@@ -259,7 +276,13 @@ class StagingArea:
                     needed.add(identify_file(part.get_path(name), entry))
         self.release(self._held.keys() - needed)
 
+    def _list_state_keys(self) -> Set[str]:
+        """Return the keys of the hook's files. They have no lasting original, so they last as long as their part."""
+        entries = (item for local in self.parts.values() for item in local.part.files.items())
+        return self._states | {identify_file(name, entry) for name, entry in entries if entry.role is FileRole.STATE}
+
     def release(self, keys: Set[str]) -> None:
+        keys = keys - self._list_state_keys()
         before = self._held
         self._held = {key: path for key, path in self._held.items() if key not in keys}
         for key in before.keys() & keys:
@@ -277,4 +300,4 @@ def _list_keys(part: CheckpointPart) -> set[str]:
 
 
 def _list_saved(part: CheckpointPart) -> dict[str, FileEntry]:
-    return {name: entry for name, entry in part.files.items() if entry.role is FileRole.SAVE}
+    return {name: entry for name, entry in part.files.items() if entry.role.is_needed}

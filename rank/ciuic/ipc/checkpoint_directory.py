@@ -123,6 +123,8 @@ class TrainingStage:
     """The optimizers that rank 0 had when the stage began to train. They are no part of its identity."""
     seeds: tuple[Seed, ...] = ()
     """The seeds of the processes that have trained the stage. Each pod keeps only those of its own ranks."""
+    has_state: bool = False
+    """Whether each rank has a file beside the checkpoint. See `state_files.py`."""
 
     @property
     def checksum(self) -> str:

@@ -42,6 +42,10 @@ def read_results(directory: Path) -> list[list]:
     return [json.loads(path.read_text()) for path in sorted(directory.glob("result-*.json"))]
 
 
+def list_files(directory: Path) -> set[Path]:
+    return {path.relative_to(directory) for path in directory.rglob("*")}
+
+
 def count_starts(directory: Path, step: int) -> int:
     return (directory / "steps").read_text().split().count(str(step))
 
@@ -51,12 +55,11 @@ def test_trainer_on_two_ranks_ends_as_without_a_kill(tmp_path: Path, kills: list
     output = run_job(tmp_path, "trainer", *kills, ranks=2)
     assert count_starts(tmp_path, 0) == 1, output
     assert read_results(tmp_path) == run_bare(tmp_path, "trainer", ranks=2), output
-    for name in ("callback KeepBest", "callback Average", "callback Teacher", "module Net"):
+    for name in ("callback KeepBest", "callback Average", "callback Teacher", "callback TimeLimit", "module Net"):
         assert output.count(f"restored {name}") == len(kills), output
-    for name in ("LazyFile", "HookOnce", "TimeLimit"):
+    for name in ("LazyFile", "HookOnce"):
         assert output.count(f"left callback {name} as") == len(kills), output
-    states = [torch.load(path, weights_only=True) for path in sorted(tmp_path.glob("out/*-20/deepseekjob_state_*"))]
-    assert [len(state["tensors"]) for state in states] == [2, 0], "The average is stored once, and the teacher never"
+    assert list_files(tmp_path / "out") == list_files(tmp_path / "bare/out")
 
 
 @pytest.mark.suite("frameworks")

@@ -89,6 +89,33 @@ def test_protection_is_active(get_comparison: Compare, program: Program) -> None
     assert ours.has_succeeded and (not plain.has_succeeded or ours.work < plain.work), ours.log
 
 
+def read_saves(volume: Path) -> dict[str, object]:
+    """Return each name in the script's directory, with the content if that is a file of PyTorch or safetensors."""
+    import safetensors.torch
+    import torch
+
+    readers = dict.fromkeys((".ckpt", ".pt", ".pth"), partial(torch.load, weights_only=False))
+    readers[".safetensors"] = safetensors.torch.load_file
+    paths = (path for path in volume.glob("out/**/*") if path.is_file() and "/.ciuic" not in str(path))
+    return {str(path.relative_to(volume)): readers.get(path.suffix, lambda _: {})(path) for path in paths}
+
+
+@for_programs("trainer_epochs", "trainer_average", "lightning_epochs", "lightning_average")
+def test_files_of_the_script_are_its_own(get_comparison: Compare, program: Program) -> None:
+    """The comparison only counts a framework's checkpoints, because they contain times and paths."""
+    from torch.testing import assert_close
+
+    comparison = get_comparison(program)
+    plain, ours, killed = (read_saves(run.volume) for run in (*comparison.healthy, comparison.killed.ours))
+    assert {name: list(content) for name, content in ours.items()} == {
+        name: list(content) for name, content in plain.items()
+    }
+    models = [name for name in plain if name.endswith((".ckpt", ".safetensors"))]
+    assert models
+    for name in models:
+        assert_close(*(saves[name].get("state_dict", saves[name]) for saves in (killed, plain)), rtol=0, atol=0)
+
+
 @for_programs(*(program.name for program in PROGRAMS if program.pods > 1))
 def test_last_save_of_each_pod_is_stored(get_comparison: Compare, program: Program) -> None:
     """On a volume that survives, the comparison would also pass if the agents had given up."""

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from tests.support.differential.corpus import Fault, Program, Storage
 from tests.support.justified_warnings import SeenWarning, list_unjustified
@@ -21,6 +22,7 @@ class Outcome:
     """The units of work that were done, including those that were repeated."""
     results: Mapping[str, str]
     """A description of each file that the program has left, by path."""
+    volume: Path = Path()
     changed_foreign_files: tuple[str, ...] = ()
     uploaded_foreign_files: tuple[str, ...] = ()
     stored: Mapping[str, bytes] = field(default_factory=dict, repr=False)

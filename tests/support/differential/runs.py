@@ -175,6 +175,7 @@ async def observe(run: Run, run_job: RunJob) -> Outcome:
             restarts=sum(end.restarts for end in ends),
             work=run.count_work(),
             results=describe_results(run, colleague),
+            volume=run.volume,
             changed_foreign_files=colleague.list_changed_files(),
             uploaded_foreign_files=tuple(sorted(uploaded)),
             stored=stored,
@@ -222,8 +223,6 @@ def describe_results(run: Run, colleague: Colleague) -> dict[str, str]:
     for path in run.volume.rglob("*"):
         name = str(path.relative_to(run.volume))
         if name in colleague.files or f"/{STATE_PREFIX}" in f"/{name}" or name.startswith(UPLOADS_DIRECTORY):
-            continue
-        if fnmatch(name, "*/checkpoint-*/deepseekjob_state_*.pt"):  # The hook adds the state of the callbacks.
             continue
         pattern = next((pattern for pattern in run.program.varying if fnmatch(name, pattern)), None)
         if pattern and path.is_symlink() and path.exists():

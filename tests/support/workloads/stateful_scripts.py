@@ -111,10 +111,9 @@ def run_trainer():
 
         def on_step_begin(self, args, state, control, **kwargs):
             self.began_at = self.began_at or time.monotonic()
-            assert self.began_at > started_at
+            assert self.began_at <= time.monotonic()
             pass_step(state.global_step)
 
-    started_at = time.monotonic()
     model = Net()
     best, average, teacher, hook = KeepBest(), Average(), Teacher(), HookOnce()
     callbacks = [best, average, teacher, LazyFile(), hook, TimeLimit(), *[LateAverage()] * (CASE == "late-average")]
@@ -135,9 +134,9 @@ def run_trainer():
         report_to=[],
         disable_tqdm=True,
     )
-    Trainer(model, arguments, train_dataset=train, eval_dataset=test, callbacks=callbacks).train()
+    loss = Trainer(model, arguments, train_dataset=train, eval_dataset=test, callbacks=callbacks).train().training_loss
     assert hook.calls
-    return [list_weights(model), model.seen, vars(best), list_weights(average.model), teacher.saves]
+    return [list_weights(model), model.seen, vars(best), list_weights(average.model), teacher.saves, round(loss, 4)]
 
 
 def run_lightning():
@@ -170,6 +169,19 @@ def run_lightning():
             weight = module.head.weight.detach()
             self.shadow = weight.clone() if self.shadow is None else self.shadow.lerp(weight, 0.1)
 
+    class Rows(torch.utils.data.TensorDataset):
+        scale = 1
+
+        def __getitem__(self, index):
+            return self.tensors[0][index] * self.scale
+
+    class Schedule(lightning.Callback):
+        scale = 1
+
+        def on_train_epoch_start(self, trainer, module):
+            if trainer.current_epoch and self.scale == 1:
+                self.scale = trainer.train_dataloader.dataset.scale = 2
+
     # This callback changes the learning rate before the first update, so a resume is only called Loaded.
     finetuning = [] if CASE == "lightning-plain" else [BackboneFinetuning(1)]
     model, average = Model(), Average()
@@ -178,7 +190,7 @@ def run_lightning():
     world_size = int(os.environ.get("WORLD_SIZE", "1"))
     trainer = lightning.Trainer(
         max_epochs=5,
-        callbacks=[*finetuning, average, saver],
+        callbacks=[*finetuning, average, Schedule(), saver],
         accelerator=DEVICE,
         precision="16-mixed" if IS_ON_GPU else "32-true",
         devices=world_size,
@@ -186,7 +198,8 @@ def run_lightning():
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    trainer.fit(model, torch.utils.data.DataLoader(torch.randn(16 * world_size, 16), batch_size=4, shuffle=True))
+    rows = Rows(torch.randn(16 * world_size, 16))
+    trainer.fit(model, torch.utils.data.DataLoader(rows, 4, shuffle=True, num_workers=int(CASE == "lightning")))
     pass_step("end")
     scale = trainer.precision_plugin.scaler.get_scale() if IS_ON_GPU else None
     weights = list_weights(model)

@@ -34,10 +34,11 @@ from ciuic_agent.automatic_saves.storage import INCOMING_DIR, RESTORED_DIR, Auto
 from ciuic_agent.checkpoints.source import RestoreRefusedError
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
+from ciuic_agent.saves import states
 from ciuic_agent.saves.disk import UNKNOWN_VOLUME, Disk, list_members
 from ciuic_agent.saves.patterns import Declarations, find_container, is_pointer, is_within_any, list_ancestors
 from ciuic_agent.saves.restore.confinement import PathSigner, confine_plan, keep_existing_files
-from ciuic_agent.saves.restore.plan import RestorePlan, build_plan, open_stored, place_files
+from ciuic_agent.saves.restore.plan import RestorePlan, build_plan, create_files, open_stored, place_files
 from ciuic_agent.saves.restore.preparer import Leftovers, Outcome, Preparer, describe_leftovers
 from ciuic_agent.saves.restore.relocation import relocate_stored
 from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
@@ -437,6 +438,7 @@ class JointRestore:
             new = {directory for directory in beside if not os.path.lexists(directory)}
             directories |= {path: mode for path, mode in plan.directories.items() if find_container(path, new)}
         self.preparer.write(share, replaced, directories)
+        self._write_states(plan)
 
         # With its part, this pod needs no store for the next restart.
         part = plan.parts.get(slot)
@@ -447,6 +449,16 @@ class JointRestore:
         )
         if part is not None and is_as_saved and plan.checkpoint not in (None, *self.staging.parts):
             self.staging.add(part, is_stored=True)
+
+    def _write_states(self, plan: RestorePlan) -> None:
+        """Give the hook its files, and hold this pod's own for the next restart and the later stages' checkpoints."""
+        files = {}
+        for name, file in plan.states.items():
+            path = states.get_path(self.disk, name)
+            path.unlink(missing_ok=True)
+            files[path] = replace(file, copy=self.staging.find_copy(name, file.entry))
+        create_files(files, plan.fetcher, may_link=True)
+        self.staging.hold_states(plan.list_own_states())
 
     def read_next_batches(self, part: CheckpointPart) -> tuple[BatchDigest, ...]:
         """Return the batches that followed a save in this slot.

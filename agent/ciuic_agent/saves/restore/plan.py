@@ -21,6 +21,7 @@ import msgspec
 
 from ciuic.ipc import processes
 from ciuic.ipc.checkpoint_directory import Digest, Seed, TrainingStage
+from ciuic.ipc.state_files import parse_key
 from ciuic.protocol.records import CheckpointId, Finding
 from ciuic.protocol.units import format_bytes
 from ciuic_agent.saves.disk import copy_file
@@ -90,6 +91,8 @@ class RestorePlan:
     saves: Mapping[str, SaveRecord]
     directories: Mapping[str, int]
     """The mode of each directory that this pod's volume or pod 0 had."""
+    states: Mapping[str, RestoredFile]
+    """The hook's files that this pod's ranks read, by their names in the index. See `states.py`."""
     workspace: str = ""
     has_deleted_save: bool = False
     """Whether an update shows that the script has deleted its save without a successor."""
@@ -105,6 +108,9 @@ class RestorePlan:
     def is_reported(self) -> bool:
         """Whether an adapter has reported the save, and will make the script load it."""
         return any(stage.checkpoint == self.name for stage in self.stages)
+
+    def list_own_states(self) -> dict[str, FileEntry]:
+        return {name: file.entry for name, file in self.states.items() if file.is_own}
 
     def list_stage_directories(self) -> list[str]:
         return [stage.directory for stage in self.stages if stage.directory]
@@ -263,7 +269,7 @@ def build_plan(
         older_loop_saves = _list_older_loop_saves(config, part)
         if is_on_volume or writer == 0:
             directories = _relocate_directories(part, root, with_saves=is_on_volume) | directories
-        for name, entry in part.files.items():
+        for name, entry in part.script_files.items():
             is_outside = has_same_topology and _is_outside_directories(part, name)
             is_own = writer == slot if is_outside else is_on_volume
             is_only_for_writer = (is_outside and writer != 0) or is_lock_file(name)
@@ -303,6 +309,7 @@ def build_plan(
         files=files,
         saves=saves,
         directories=directories,
+        states=_collect_states(config, saved_parts, slot),
         workspace=first.workspace if config.working_directory else "",
     )
 
@@ -368,6 +375,23 @@ def _collect_seeds(
     seeds = {seed.rank: seed for stage in stages for seed in stage.seeds}
     # A single pod has as many ranks as it starts workers.
     return tuple(seed for rank, seed in seeds.items() if config.nodes == 1 or rank // config.ranks_per_node == slot)
+
+
+def _collect_states(config: AgentConfig, parts: Mapping[int, CheckpointPart], slot: int) -> dict[str, RestoredFile]:
+    """Return the hook's files of one pod's ranks and of rank 0. If several pods have one name, the pod's own counts."""
+    states = {}
+    for writer, part in sorted(parts.items(), key=lambda item: item[0] == slot):
+        for name, entry in part.files.items():
+            if entry.role is not FileRole.STATE:
+                continue
+            if (key := parse_key(name)) is None or entry.version.link:
+                raise DamagedCheckpointError(f"its file {name} has no valid name")
+            is_own = writer == slot or config.nodes == 1 or key.rank // config.ranks_per_node == slot
+            if is_own or key.rank == 0:
+                states[name] = RestoredFile(
+                    entry=FileEntry(entry.version, entry.role), slot=writer, name=name, is_own=is_own
+                )
+    return states
 
 
 def _can_fetch_later(config: AgentConfig, part: CheckpointPart, name: str) -> bool:

@@ -13,11 +13,11 @@ import msgspec
 from msgspec.structs import replace
 
 from ciuic.ipc.atomic_files import write_atomically
-from ciuic_agent.saves.disk import JOURNAL, Journal, find_state_dir, read_record
+from ciuic_agent.saves.disk import JOURNAL, Journal, copy_file, find_state_dir, read_record
 from ciuic_agent.saves.staging import identify_file
 from ciuic_api.moved_paths import move_path, move_paths
 from ciuic_store.locations import Location
-from ciuic_store.parts import CheckpointPart, FileEntry, decode_part, read_sample, read_version
+from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, decode_part, read_sample, read_version
 
 
 def relocate_stored(location: Location, project: str) -> Location:
@@ -43,13 +43,20 @@ def relocate_records(
     journal = msgspec.json.decode(_translate(journal, journal.run, project), type=Journal)
     held = [path for root in journal.roots for path in find_state_dir(root, job_uid).glob("0/held/*")]
     records = {}
+    state_names: set[str] = set()
     for path in source.glob("*.*.json" if keeps_store else "*.part.json"):
         if part := read_record(path, CheckpointPart):
             records[path.name] = msgspec.json.encode(_relocate_part(part, project, held, keeps_store=keeps_store))
+            entries = (item for item in part.files.items() if item[1].role is FileRole.STATE)
+            state_names.update(f"{identify_file(*item)}.copy" for item in entries)
     records[JOURNAL] = msgspec.json.encode(journal)
 
     target = find_state_dir(home, job_uid) / "0"
     target.mkdir(parents=True, exist_ok=True)
+    for name in state_names if source != target else ():  # Unlike other held files, they have no original.
+        if (source / "held" / name).is_file():
+            (target / "held").mkdir(exist_ok=True)
+            copy_file(source / "held" / name, target / "held" / name)
     for name, data in records.items():
         write_atomically(target / name, data)
     for path in target.glob("*.json"):

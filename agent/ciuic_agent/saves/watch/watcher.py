@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from ciuic.ipc.checkpoint_directory import MAX_STAGES, Digest, Save, Scope, TrainingStage, list_stage_directories
 from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints.source import FAILURES, Ending
-from ciuic_agent.saves import file_policy
+from ciuic_agent.saves import file_policy, states
 from ciuic_agent.saves.disk import UNKNOWN_VOLUME, Disk, is_awaited, list_members
 from ciuic_agent.saves.file_policy import Evidence
 from ciuic_agent.saves.patterns import Declarations, find_container, is_within_any, list_ancestors, list_numbers
@@ -73,6 +73,7 @@ class _Candidate:
     kept: Sequence[str]
     digests: tuple[Digest, ...]
     unclear_files: tuple[str, ...]
+    states: dict[str, FileEntry]
     part: CheckpointPart | None = None
 
 
@@ -122,6 +123,8 @@ class Watcher:
         self.name = plan.name if plan else ""
         self._kept: Sequence[str] = plan.list_kept() if plan else ()
         self._digests = plan.list_own_digests(self.slot) if plan else ()
+        self._states = plan.list_own_states() if plan else {}
+        self._announced_home = ""
         self._parts = PartBuilder(config, directive, disk, self.tracker, self._declarations, lambda: self.members)
         self.unlimited_save = ""
         """The name, with `#` for its numbers, of undeclared saves that the store has more of than `keep` allows."""
@@ -264,6 +267,9 @@ class Watcher:
         tracker.delayed = set(map(disk.expand, orders.delayed))
         before = processes.read_activity(has_exited=ending is not None)
         self._open_directories(before)
+        if disk.home != self._announced_home:
+            processes.announce_states(states.get_directory(disk))
+            self._announced_home = disk.home
         is_idle = before.reports_saves and before.saves == self.activity.saves and ending is None
         is_due = is_forced or not is_idle or self._clock() - tracker.scan.now > IDLE_SCAN_SECONDS
         self.activity = before
@@ -540,6 +546,9 @@ class Watcher:
             paths = list(map(disk.expand, save.paths))
             if save.observed_step is not None and save.kind in (SaveKind.OBSERVED, SaveKind.DECLARED):
                 self.outputs.add_saves(paths if not self.activity.stages and not self.stages else ())
+            # This precedes the scan, which then shows whether a later save may have deleted some of the files.
+            written = states.list_written(disk, save.step) if save.kind is SaveKind.FRAMEWORK else {}
+            held = self._staging.hold_states(self._states | written)
             self._scan(self.processes, is_forced=True)
             saved = self.tracker.select_save(paths)
             matches = {name for match in self._list_matches() for name in match.names}
@@ -563,7 +572,9 @@ class Watcher:
             record = SaveRecord(SaveKind.DECLARED, proposal.checkpoint, 0)
             files = self._parts.drop_replaced_saves(files, [*paths, *kept], dict.fromkeys(paths, record))
             digests = self._collect_digests(proposal, files)
-            self.candidate = _Candidate(proposal, self._list_reports(), paths, files, stages, kept, digests, unclear)
+            held = states.select_current(held, stages.values())
+            reports = self._list_reports()
+            self.candidate = _Candidate(proposal, reports, paths, files, stages, kept, digests, unclear, held)
             has_bytes = any(files[path].version.size_bytes for path in saved)
             has_save = save.kind is SaveKind.MIRRORED or save.may_be_torn or has_bytes
             if len(list_members(proposal.volumes, self.slot)) == 1:
@@ -627,6 +638,7 @@ class Watcher:
         self.stages = candidate.stages
         self._kept = candidate.kept
         self._digests = part.digests
+        self._states = candidate.states
         journal.saves = {str(Path(part.root, name)): save for name, save in part.saves.items()}
         journal.newest = part.checkpoint
         journal.is_refilled = False
@@ -651,7 +663,12 @@ class Watcher:
             known = stages.get(stage.identity, dataclasses.replace(stage, checkpoint=None, step=stage.offset))
             seeds = known.seeds if known.checkpoint else stage.seeds  # They belong to the data of that checkpoint.
             stages[stage.identity] = dataclasses.replace(
-                stage, checkpoint=known.checkpoint, step=known.step, defect=known.defect, seeds=seeds
+                stage,
+                checkpoint=known.checkpoint,
+                step=known.step,
+                defect=known.defect,
+                seeds=seeds,
+                has_state=known.has_state,
             )
         for identity, stage in stages.items():
             if proposal.save.name and begun and proposal.is_of_stage and identity == begun[-1].identity:
@@ -711,7 +728,7 @@ class Watcher:
             excess_steps=proposal.excess_steps,
             digests=candidate.digests,
         )
-        return self._parts.fill_part(part, files, candidate.files)
+        return self._parts.fill_part(part, files | candidate.states, candidate.files)
 
     # --- Updates ---
 

@@ -35,9 +35,10 @@ from ..pending_files import pending_files
 from ..requested_saves.save_hooks import find_user_code, list_methods, list_state_hooks
 from ..requested_saves.save_requests import Saver, save_requests
 from ..resume.data_digest import compute_data_digest
+from ..resume.data_state import list_datasets
 from ..resume.training_facts import agree_on_training
 from ..resume.training_stages import LACKS_STATE
-from . import deepspeed, remote_files, saving
+from . import deepspeed, remote_files, saving, state_storage
 from .adapter import BuiltInAdapter
 from .script_state import Conventions, ScriptState
 from .trainer_loss import TrainerLoss
@@ -115,6 +116,7 @@ class _Session:
         self.is_resumed = checkpoint is not None
         if checkpoint is not None:
             args, kwargs = replace_argument(args, kwargs, 0, "resume_from_checkpoint", checkpoint)
+            loop.script_state.read(Path(checkpoint), _read_step(Path(checkpoint)))
         outer_loop = self._loop
         self._loop = loop
         try:
@@ -153,8 +155,7 @@ class _Session:
         if obstacle is not None:
             checkpoints.warn(*obstacle)
         _warn_about_settings(arguments)
-        if checkpoint is not None:
-            loop.script_state.read(Path(checkpoint))
+        state_storage.declare()
         return checkpoint
 
     def get_batch_samples(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -188,15 +189,10 @@ class _Session:
             wrap(trainer_class, "_load_optimizer_and_scheduler", _load_optimizer)
             wrap(trainer_class, "training_step", self._run_batch)
 
-    def follow_loss(self, owner: object, method: str, run: Callable[[TrainerLoss, Callable[[], Any]], Any]) -> None:
-        """Pass the calls of a method of the Trainer to a method of the running loop's `TrainerLoss`."""
-
-        def around(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-            if self._loop is None or self._loop.trainer is not trainer:
-                return original(trainer, *args, **kwargs)
-            return run(self._loop.loss, lambda: original(trainer, *args, **kwargs))
-
-        wrap(owner, method, around)
+    def finalize_training(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if self._loop is None or self._loop.trainer is not trainer:
+            return original(trainer, *args, **kwargs)
+        return self._loop.loss.finalize_with(lambda: original(trainer, *args, **kwargs))
 
     def _run_batch(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         checkpoints.consume_batch(get_argument(args, kwargs, 2, "inputs"))
@@ -246,15 +242,16 @@ class _Session:
             return
         (path, trainer) = self._written
         self._written = None
+        step = _read_step(path)
         if self._loop is not None and self._loop.trainer is trainer:
-            self._loop.add_script_state(path)
+            self._loop.keep_script_state(step)
         best = getattr(trainer.state, "best_model_checkpoint", None)
-        step = int(path.name.rpartition("-")[2])
         kept = [best] if best and Path(best) != path else []
         defect = self._loop.find_defect() if self._loop is not None else None
         checkpoints.finish_save(
             path, Scope.RANK, step=step, kept=kept, defect=defect, later_saves=_count_later_saves(trainer, path)
         )
+        state_storage.delete_older(step)
 
     def has_foreign_checkpoint(self, directory: str) -> bool:
         """Return whether a directory has a checkpoint that this run has neither written nor restored."""
@@ -310,7 +307,7 @@ class _Loop:
     def __init__(self, trainer: Any, trial: object, session: _Session) -> None:
         self.trainer = trainer
         self.loss = TrainerLoss(trainer)
-        self.script_state = ScriptState(_CONVENTIONS, getattr(trainer.args, "world_size", 1))
+        self.script_state = ScriptState(_CONVENTIONS, getattr(trainer.args, "world_size", 1), self._list_datasets)
         self._trial = trial
         self._session = session
         self._is_offered = False
@@ -323,6 +320,10 @@ class _Loop:
         self._conclude: Callable[[], Any] | None = None
         """Repeats the running call of `_maybe_log_save_evaluate`."""
 
+    def _list_datasets(self) -> Iterator[tuple[str, Any]]:
+        yield from list_datasets("train", self.trainer.train_dataset)
+        yield from list_datasets("validation", self.trainer.eval_dataset)
+
     @guarded
     def observe(self, event: str) -> None:
         """Follow an event of this loop's Trainer, before its callbacks get it."""
@@ -331,7 +332,7 @@ class _Loop:
             if self._session.is_resumed:
                 self.was_finished = 0 < state.max_steps <= state.global_step
                 self._restore_callbacks()
-            self.loss.begin(checkpoints.resume.injected)
+            self.loss.begin(checkpoints.resume.injected, self.script_state.entries.get("loss"))
             self._offer()
             checkpoints.verification.state.check_load(self.trainer.optimizer)
         elif event == "on_step_end":
@@ -364,10 +365,10 @@ class _Loop:
         elif event == "on_step_end":
             self.script_state.end_step()
 
-    def add_script_state(self, checkpoint: Path) -> None:
+    def keep_script_state(self, step: int) -> None:
         if not getattr(self.trainer.args, "save_only_model", False):
-            with checkpoints.nesting.hiding_saves(), heartbeats.within(Phase.CHECKPOINT):
-                self.script_state.try_write(checkpoint, self.trainer.state.global_step)
+            with heartbeats.within(Phase.CHECKPOINT):
+                self.script_state.write_apart(step, loss=self.loss.describe())
 
     @guarded
     def _restore_callbacks(self) -> None:
@@ -533,7 +534,7 @@ class _Loop:
         if state.best_model_checkpoint != trainer.state.best_model_checkpoint and arguments.should_save:
             state.best_model_checkpoint = trainer.state.best_model_checkpoint  # An automatic save does not last.
             state.save_to_json(str(path / STATE_FILE))
-        self.script_state.write(path, state.global_step)
+        self.script_state.write(path, state.global_step, loss=self.loss.describe())
         return path
 
 
@@ -636,6 +637,12 @@ def _find_save_path(trainer: Any, trial: object) -> Path | None:
     return None
 
 
+def _read_step(checkpoint: Path) -> int:
+    """Return the number in a name such as `checkpoint-100`, or 0 without one."""
+    number = checkpoint.name.rpartition("-")[2]
+    return int(number) if number.isdecimal() else 0
+
+
 def _has_whole_state(checkpoint: Path) -> bool:
     """Return whether the Trainer has saved a checkpoint with its optimizer, which DeepSpeed puts into
     `global_step<N>`."""
@@ -706,8 +713,7 @@ def _attach(module: Any) -> None:
     session.reports_saves = checkpoints.findings.require(NAME, trainer, "_save_checkpoint") and has_events
     wrap(trainer, "train", session.train)
     wrap(trainer, "get_batch_samples", session.get_batch_samples)
-    session.follow_loss(trainer, "_save_rng_state", TrainerLoss.save_with)
-    session.follow_loss(trainer, "_finalize_training", TrainerLoss.finalize_with)
+    wrap(trainer, "_finalize_training", session.finalize_training)
     wrap(module, "skip_first_batches", session.skip_first_batches)
     wrap(handler, "call_event", session.call_event)
     if session.reports_saves:
@@ -803,7 +809,7 @@ ADAPTER = BuiltInAdapter(
     },
     {"transformers": "4.37"},
     framework=NAME,
-    private_files=r"(^|/)checkpoint-\d+/(rng_state_\d+\.pth|deepseekjob_state_[1-9]\d*\.pt)$",
+    private_files=rf"(^|/)checkpoint-\d+/rng_state_\d+\.pth$|{state_storage.PRIVATE_FILES}",
     on_demand_files=rf"(^|/)checkpoint-\d+/{re.escape(FSDP_OPTIMIZER_FILE)}$",
     group_timeouts={"transformers": timedelta(minutes=30)},
     trusted_packages=("transformers", "datasets", "peft", "trl", "sentence_transformers", "swift", "llamafactory"),

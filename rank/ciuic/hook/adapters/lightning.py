@@ -8,8 +8,7 @@ written the files.
 Lightning saves no random state and only the data position of rank 0, and it resumes a loader before it sets the
 sampler's epoch. A requested or automatic save therefore has one more entry, from which `_Loop` puts each rank back
 where it was. Such a save is made between two iterations of a loop, so Lightning's handling of an interrupted iteration
-is turned off for it. Every checkpoint with an optimizer also gets an entry with each rank's `ScriptState` and random
-state, which only a resume that the job injects applies.
+is turned off for it. The script's own checkpoints get no entry. `LightningState` keeps what they lack.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -36,7 +35,7 @@ from ..requested_saves.save_requests import Saver, save_requests
 from ..resume.data_digest import compute_data_digest, is_dataset
 from ..resume.training_facts import agree_on_training
 from ..resume.training_stages import LACKS_STATE
-from . import deepspeed, pytorch, saving
+from . import deepspeed, pytorch, saving, state_storage
 from .adapter import BuiltInAdapter
 from .lightning_state import LightningState
 
@@ -103,7 +102,7 @@ class _Session:
         result = original(connector, *args, **kwargs)
         if checkpoint is not None and self._loop is not None:
             loaded = getattr(connector, "_loaded_checkpoint", {})
-            self._loop.state.load(loaded, has_position=POSITION_KEY in loaded)
+            self._loop.state.load(checkpoint, loaded, has_position=POSITION_KEY in loaded)
             self._loop.take_position(loaded)
         if checkpoint or requested:
             checkpoints.report_load(checkpoint or requested)
@@ -169,6 +168,7 @@ class _Session:
             has_whole_state=has_whole_state,
             obstacle=(lost_weights or LACKS_STATE) if lacks_state else None,
         )
+        state_storage.declare()
         if callback is None:
             checkpoints.warn(
                 _NO_CALLBACK, "Add one without save_weights_only, unless the script saves and loads checkpoints itself."
@@ -210,17 +210,17 @@ class _Session:
         is_resumable = not get_argument(args, kwargs, 1, "weights_only")
         loop = self._loop if is_resumable and self._loop is not None and self._loop.trainer is trainer else None
         checkpoints.begin_save(path)
-        with checkpoints.nesting.hiding_saves(), loop.state.adding(path) if loop else nullcontext():
+        with checkpoints.nesting.hiding_saves():
             result = original(trainer, *args, **kwargs)
         self._written.append(_File(path, is_resumable))
         if loop is not None:
             loop.saved_step = trainer.global_step
         if not self._event_depth:
-            self._finish_save(trainer, follows_hooks=False)
+            self._finish_save(trainer)
         return result
 
     @guarded
-    def _finish_save(self, trainer: Any, *, follows_hooks: bool = True) -> None:
+    def _finish_save(self, trainer: Any) -> None:
         """Report the files that one event has written. One of them is the checkpoint, and the others accompany it."""
         files = self._written
         self._written = []
@@ -232,21 +232,19 @@ class _Session:
         checkpoints.report_written(*filter(None, last_paths))  # With save_last="link", nothing saves to this path.
         plugin = trainer.strategy.checkpoint_io
         defect = _find_defect(trainer)
-        update_state = None
-        if follows_hooks and resumable and self._loop is not None:
-            update_state = self._loop.state.plan_update(resumable[0].path)
+        if resumable and self._loop is not None and self._loop.trainer is trainer:
+            self._loop.state.write_apart()
 
         def report() -> None:
             if getattr(plugin, "_error", None) is not None:
                 return
-            if update_state is not None:
-                update_state()
             for file in files:
                 if not any(file is chosen for chosen in resumable):
                     checkpoints.finish_save(file.path, Scope.FILES)
             for file in resumable:
                 others = [path for path in kept if path != file.path]
                 checkpoints.finish_save(file.path, Scope.RANK, step=step, kept=others, defect=defect)
+                state_storage.delete_older(step)
 
         # AsyncCheckpointIO has one thread, so a task that is submitted now runs after the writes.
         executor = getattr(plugin, "_executor", None)
@@ -281,7 +279,7 @@ class _Session:
         try:
             return original(trainer, event, *args, **kwargs)
         finally:
-            self._finish_save(trainer, follows_hooks=sys.exc_info()[1] is None)
+            self._finish_save(trainer)
 
     @guarded
     def _on_event(self, trainer: Any, event: str, args: tuple[Any, ...]) -> None:
@@ -451,7 +449,6 @@ class _Loop:
         with ExitStack() as stack:
             stack.enter_context(saving.preserving_random_state())
             stack.enter_context(self._adding_position())
-            stack.enter_context(self.state.adding(str(path)))
             checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
             # Sharded strategies would use the path of rank 0 in all pods.
             stack.enter_context(saving.replacing(strategy, _checkpoint_io=plugin, broadcast=lambda value, *_: value))
@@ -463,6 +460,7 @@ class _Loop:
                 module = sys.modules[type(plugin).__module__]
                 stack.enter_context(saving.replacing(module, _atomic_save=sys.modules["torch"].save))
             strategy.save_checkpoint(checkpoint, str(path))
+        self.state.script.write(directory, trainer.global_step, random=saving.capture_random_state())
         return path
 
     # --- Resuming ---
@@ -484,6 +482,10 @@ class _Loop:
         result = original()
         self.state.end_training()
         return result
+
+    def prepare_loaders(self, original: Callable[[], Any]) -> Any:
+        self.state.prepare_loaders()
+        return original()
 
     def begin_training(self, original: Callable[[], Any]) -> Any:
         result = original()
@@ -712,6 +714,7 @@ def _attach(module: Any) -> None:
     fit_loop = getattr(module, "_FitLoop", None)
     epoch_loop = getattr(sys.modules.get(getattr(fit_loop, "__module__", "")), "_TrainingEpochLoop", None)
     session.follow(fit_loop, "run", _Loop.run)
+    session.follow(fit_loop, "_load_combined_loader_states", _Loop.prepare_loaders)
     session.follow(fit_loop, "on_run_start", _Loop.begin_training)
     session.follow(fit_loop, "on_advance_start", _Loop.begin_epoch)
     session.follow(fit_loop, "on_advance_end", _Loop.end_epoch)
@@ -737,6 +740,7 @@ ADAPTER = BuiltInAdapter(
     },
     {"lightning": "2.2", "pytorch-lightning": "2.2"},
     framework=NAME,
+    private_files=state_storage.PRIVATE_FILES,
     group_timeouts=dict.fromkeys(("lightning", "lightning_fabric", "pytorch_lightning"), timedelta(minutes=30)),
     trusted_packages=("lightning", "pytorch_lightning", "lightning_fabric", "lightning_utilities"),
 )

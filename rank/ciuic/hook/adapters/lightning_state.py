@@ -1,89 +1,76 @@
-"""Adds each rank's `ScriptState` and random state to Lightning's checkpoints, and applies them in an injected resume.
+"""Keeps each rank's `ScriptState` and random state with Lightning's checkpoints, and applies them in a resume.
 
-They are one more entry of the checkpoint, which Lightning ignores. A file beside it would disturb the scripts that list
-their checkpoints.
+The random state also comes back if the script resumes by itself. It has its first seed again, and would otherwise
+repeat its first shuffles.
 """
 
 from __future__ import annotations
 
-import inspect
-import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from ..checkpoints import checkpoints
 from ..patching import guarded
+from ..requested_saves.save_hooks import find_user_code, list_methods
+from ..resume.data_digest import is_dataset
+from ..resume.data_state import list_datasets
 from . import saving
 from .script_state import Conventions, ScriptState
 
 STATE_KEY = "deepseekjob_state"
+"""Stored checkpoints may have the states of all ranks in this entry."""
 _CONVENTIONS = Conventions(("on_train_batch_end", "on_before_zero_grad"), "state_dict", "on_save_checkpoint")
+_DATA_MODULE = "data module"
 
 
 class LightningState:
     """What Lightning does not save during one call of `fit`."""
 
     def __init__(self, trainer: Any) -> None:
-        self.script = ScriptState(_CONVENTIONS, trainer.world_size)
+        self.script = ScriptState(_CONVENTIONS, trainer.world_size, self._list_data)
         self._trainer = trainer
         self._has_begun = False
-        self._added: dict[str, str] = {}
-        """A summary of the states in each file of the last saved step."""
-        self._added_step = 0
         self._random: Any = None
         """The loaded random state, until the first epoch begins."""
         self._must_shuffle = False
 
+    def _list_data(self) -> Iterator[tuple[str, Any]]:
+        trainer = self._trainer
+        module = trainer.datamodule
+        if module is not None and not find_user_code(list_methods([module], "load_state_dict")):
+            yield _DATA_MODULE, module
+        for name, loop in (("train", trainer.fit_loop), ("validation", trainer.fit_loop.epoch_loop.val_loop)):
+            yield from list_datasets(name, getattr(loop._combined_loader, "flattened", None))
+            # Lightning may set up the loaders for validation only after some epochs.
+            source = loop._data_source
+            for key, value in vars(source.instance).items() if source.is_module() else [("given", source.instance)]:
+                if is_dataset(value):
+                    yield from list_datasets(f"{name} {key}", value)
+
     # --- Saving ---
 
-    @contextmanager
-    def adding(self, path: str) -> Iterator[None]:
-        """Add the states to the checkpoint that a block dumps."""
-        connector = self._trainer._checkpoint_connector
-        dump = connector.dump_checkpoint
-
-        def dump_with_states(*args: Any, **kwargs: Any) -> Any:
-            checkpoint = dump(*args, **kwargs)
-            if (states := self._gather()) is not None:
-                if self._added_step != self._trainer.global_step:
-                    self._added, self._added_step = {}, self._trainer.global_step
-                self._added[path] = _summarize(states)
-                checkpoint[STATE_KEY] = states
-            return checkpoint
-
-        with saving.replacing(connector, dump_checkpoint=dump_with_states):
-            yield
-
-    @guarded
-    def _gather(self) -> dict[int, Any] | None:
+    def write_apart(self) -> None:
+        """Keep the states for a checkpoint of the script. Call this after all hooks of the event that has saved it."""
         trainer = self._trainer
-        if trainer.interrupted and trainer.world_size > 1 and not trainer.received_sigterm:
-            return None  # After an error, the other ranks do not come.
-        return self.script.gather(trainer.global_step, random=saving.capture_random_state())
-
-    @guarded
-    def plan_update(self, path: str) -> Callable[[], object] | None:
-        """Return a function that updates a written checkpoint, if later hooks of its event have changed the states.
-
-        Every rank must call this. A resume does not repeat those hooks.
-        """
-        states = self._gather()
-        if states is None or not self._trainer.is_global_zero or self._added.get(path) in (None, _summarize(states)):
-            return None
-        return lambda: _replace_states(Path(path).resolve(), states)
+        is_alone = trainer.interrupted and not trainer.received_sigterm
+        self.script.write_apart(trainer.global_step, is_alone=is_alone, random=saving.capture_random_state())
 
     # --- Resuming ---
 
-    @guarded
-    def load(self, checkpoint: Mapping[str, Any], *, has_position: bool) -> None:
+    def load(self, path: str, checkpoint: Mapping[str, Any], *, has_position: bool) -> None:
         """Keep the states of a loaded checkpoint. One with a position has its random state there."""
-        states = checkpoint.get(STATE_KEY, {})
-        self.script.load(states)
-        own = states.get(self._trainer.global_rank)
-        if own and own["world_size"] == self._trainer.world_size and checkpoints.resume.injected and not has_position:
-            self._random = own["random"]
+        self.script.read(Path(path), checkpoint["global_step"], checkpoint.get(STATE_KEY))
+        if self.script.entries.get("world_size") == self._trainer.world_size and not has_position:
+            self._random = self.script.entries.get("random")
+        if self._trainer.reload_dataloaders_every_n_epochs:  # Otherwise, the loaders were made from its first values.
+            self.script.data.put_back(item for item in self._list_data() if item[0] == _DATA_MODULE)
+
+    @guarded
+    def prepare_loaders(self) -> None:
+        """Restore the datasets before their first workers start. Persistent ones have never seen a later value."""
+        loaders = self._trainer.fit_loop._combined_loader.flattened
+        if not self._has_begun and not any(getattr(loader, "persistent_workers", False) for loader in loaders):
+            self.script.data.put_back(list_datasets("train", loaders))
 
     @guarded
     def begin_training(self) -> None:
@@ -112,6 +99,7 @@ class LightningState:
             saving.restore_random_state(self._random)
             self._random = None
             self._must_shuffle = True
+        self.script.data.follow()
 
     def begin_batches(self, original: Callable[[], Any]) -> Any:
         """Run the beginning of an epoch's batches, and draw their order from the restored random state.
@@ -132,23 +120,3 @@ class LightningState:
             with saving.replacing(fetcher, fetched=fetcher.fetched):
                 iter(fetcher)
         return result
-
-
-def _summarize(states: Mapping[int, Any]) -> str:
-    return repr([(state["objects"], state["trainable"]) for state in states.values()])
-
-
-@guarded
-def _replace_states(path: Path, states: Mapping[int, Any]) -> None:
-    """Write a checkpoint again with other states. One that is a directory of shards keeps those of its dump."""
-    if not path.is_file():
-        return
-    torch: Any = sys.modules["torch"]
-    copy = path.with_name(f".{path.name}.tmp")
-    try:
-        # Without the hook's wrappers, which would report a resume and another save.
-        checkpoint = inspect.unwrap(torch.load)(str(path), map_location="cpu", weights_only=False, mmap=True)
-        inspect.unwrap(torch.save)({**checkpoint, STATE_KEY: states}, copy)
-        copy.replace(path)
-    finally:
-        copy.unlink(missing_ok=True)

@@ -1,25 +1,23 @@
 """Keeps what a training changes beside the framework's state, and puts it back in a resume that the job injects.
 
-That is `requires_grad`, the script's own callbacks, and the attributes that its module adds. Weights also count in a
-library's callback, and in the variables that a callback names in each step, because an average is often kept there.
+That is `requires_grad`, the script's own callbacks, the attributes that its module adds, and the settings of its
+datasets. Weights also count in a library's callback, and in the variables that a callback names in each step, because
+an average is often kept there.
 
 Lifecycle
 ---------
-1. `load` gets the state of the checkpoint, if the stage resumes.
+1. `read` gets the state of the checkpoint, if the stage resumes.
 2. `begin` describes the objects once the start-of-training hooks have ended.
 3. `put_back` changes them as the earlier attempts had.
-4. `write` or `gather` takes the state for a save. A tensor that rank 0 has too is stored only there.
+4. `write` takes the state for a save. A tensor that rank 0 has too is stored only there. `state_storage.py` says where.
 
 Weights that have changed and cannot be put back leave a mark, for which later attempts do not resume the script.
 """
 
 from __future__ import annotations
 
-import functools
 import inspect
-import io
 import math
-import sys
 import time
 import zlib
 from collections import Counter
@@ -32,28 +30,26 @@ from ..checkpoints import checkpoints
 from ..observations.findings import CauseAndRemedy
 from ..patching import guarded, log
 from ..requested_saves.save_hooks import find_user_code, list_methods
+from ..resume.clocks import Moment
+from ..resume.data_state import Attribute, DataState
 from ..resume.mailbox import Mailbox
 from ..resume.object_state import (
-    Clocks,
     Node,
     NotRestorableError,
     Scanner,
     Variables,
     compute_patch,
-    is_own_class,
     list_tensors,
     plan_changes,
 )
+from ..resume.own_code import is_own_class
 from ..resume.state_digest import read_shape
+from . import state_storage
 
-FILE_NAME = "deepseekjob_state_{rank}.pt"
 MIN_COPIED_FRACTION = 0.5
 """An average may leave out some of the trained parameters."""
 WRITE_TIMEOUT_SECONDS = 300.0
 """How long a rank with tensors waits for rank 0, which first writes the model. It then stores them itself."""
-GATHER_TIMEOUT_SECONDS = 60.0
-MAX_SENT_BYTES = 64 * 2**20
-"""The most that rank 0 takes of another rank's own tensors in one object, if the checkpoint is a single file."""
 
 
 class Conventions(NamedTuple):
@@ -93,16 +89,23 @@ class _Subject:
 class ScriptState:
     """The state of the script's objects during one stage."""
 
-    def __init__(self, conventions: Conventions, world_size: int) -> None:
+    def __init__(
+        self, conventions: Conventions, world_size: int, list_data: Callable[[], Iterable[tuple[str, Any]]]
+    ) -> None:
+        """`list_data` returns the datasets and the data module that exist so far, each with a lasting name."""
         self._conventions = conventions
         self._mailbox = Mailbox(world_size)
-        self._clocks = Clocks()
+        self.data = DataState(list_data)
+        self._began_at = time.monotonic()
+        """When the training began, without its pauses."""
         self._model: Any = None
         self._foreign: list[object] = []
         self._subjects: list[_Subject] = []
         self._initial_trainable: dict[str, bool] | None = None
         self._saved: dict[str, Any] | None = None
         """The loaded state, until it is put back."""
+        self.entries: Mapping[str, Any] = {}
+        """What the adapter had passed to `write`, and the `world_size` of that time."""
         self._has_stepped = False
         self._saved_bytes = 0
 
@@ -132,6 +135,7 @@ class ScriptState:
                 subject.initial = initial
                 subject.early_tensors = _list_layouts(initial)
                 self._subjects.append(subject)
+        self.data.follow()
 
     @guarded
     def end_step(self) -> None:
@@ -173,54 +177,37 @@ class ScriptState:
         """Return the size of the tensors in this rank's last save, or else of those that the first step has changed."""
         return self._saved_bytes
 
-    def write(self, directory: Path, step: int) -> None:
-        """Add this rank's file to the directory of a checkpoint, unless the training has changed nothing."""
-        path = directory / FILE_NAME.format(rank=self._mailbox.rank)
-        state, _ = self._take(step, WRITE_TIMEOUT_SECONDS, math.inf)
-        path.unlink(missing_ok=True)  # An earlier attempt may have saved the same step.
-        if state["has_changes"] and directory.is_dir():
-            sys.modules["torch"].save(state, path)
+    def write(self, directory: Path, step: int, **entries: object) -> None:
+        """Add this rank's file, with these further entries, to the directory of an automatic save."""
+        state_storage.write_into(directory, self._mailbox.rank, {**self._take(step, WRITE_TIMEOUT_SECONDS), **entries})
 
     @guarded
-    def try_write(self, directory: Path, step: int) -> None:
-        """Do the same for a save of the script, which must not fail because of this file."""
+    def write_apart(self, step: int, *, is_alone: bool = False, **entries: object) -> None:
+        """Do the same for a save of the script, which neither gets this file nor fails because of it.
+
+        Pass `is_alone` if the other ranks may not come.
+        """
         try:
-            self.write(directory, step)
+            state = self._take(step, 0 if is_alone else WRITE_TIMEOUT_SECONDS)
+            state_storage.write_apart(step, self._mailbox.rank, {**state, **entries})
         except Exception:
-            _warn_about_failure()
-            (directory / FILE_NAME.format(rank=self._mailbox.rank)).unlink(missing_ok=True)
+            checkpoints.warn(
+                "A rank could not save the state of the script's callbacks and module, so a restart needs an older"
+                " checkpoint.",
+                "Let all ranks take part in each save, and look for an error in the log.",
+            )
             raise
 
-    @guarded
-    def gather(self, step: int, **entries: object) -> dict[int, Any] | None:
-        """Return the states by rank, each with these further entries. Only rank 0 gets more than its own."""
-        torch: Any = sys.modules["torch"]
-        mailbox = self._mailbox
-        state, shared = self._take(step, GATHER_TIMEOUT_SECONDS, MAX_SENT_BYTES if mailbox.rank else math.inf)
-        state.update(entries)
-        if mailbox.rank:
-            buffer = io.BytesIO()
-            inspect.unwrap(torch.save)(state, buffer)  # The hook's wrapper would look for the buffer's file.
-            mailbox.send(0, buffer.getvalue())
-            # Under ZeRO-3, each rank writes and reads a file of its own.
-            return {mailbox.rank: {**state, "tensors": {**state["tensors"], **shared}}}
-        states = {0: state}
-        deadline = time.monotonic() + GATHER_TIMEOUT_SECONDS
-        for rank in range(1, mailbox.world_size):
-            if (data := mailbox.receive(rank, deadline)) is None:
-                _warn_about_failure()
-                return None
-            states[rank] = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
-        return states
-
-    def _take(self, step: int, timeout_seconds: float, max_bytes: float) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return this rank's state, and the tensors that it leaves to rank 0."""
+    def _take(self, step: int, timeout_seconds: float) -> dict[str, Any]:
+        """Return this rank's state, without the tensors that it leaves to rank 0."""
         mailbox = self._mailbox
         mailbox.begin_round(step)
+        now = Moment.read(time.monotonic() - self._began_at)
+        values, lost = self.data.compare()
         taken = []
         if self._subjects:
             scanner = Scanner(self._model, self._foreign)
-            taken = [(subject, *self._compare(scanner, subject)) for subject in self._subjects]
+            taken = [(subject, *self._compare(scanner, subject, now, lost)) for subject in self._subjects]
         marks = {mark for _, _, tensors in taken for mark in tensors}
         first_marks: set[str] = set()
         if not mailbox.rank:
@@ -231,29 +218,31 @@ class ScriptState:
 
         objects = {}
         kept: dict[str, Any] = {}
-        shared: dict[str, Any] = {}
         for subject, entry, tensors in taken:
-            if sum(tensor.nbytes for mark, tensor in tensors.items() if mark not in first_marks) > max_bytes:
-                entry.update(patches=[None, None], obstacle="its tensors are large and differ between the ranks")
-                tensors.clear()
             if entry["obstacle"] and entry["has_weights"]:
                 self._report_loss(subject)
             if subject.is_own or entry["has_weights"]:
                 objects[subject.name] = entry
-            for mark, tensor in tensors.items():
-                (shared if mark in first_marks else kept)[mark] = _detach(tensor)
+            kept.update((mark, _detach(tensor)) for mark, tensor in tensors.items() if mark not in first_marks)
         self._saved_bytes = sum(tensor.nbytes for tensor in kept.values())
         trainable = None if self._model is None else self._read_trainable()
-        if trainable == self._initial_trainable:
-            trainable = None
-        has_changes = trainable is not None or any(
-            any(entry["patches"]) or entry["obstacle"] or entry["constants"] for entry in objects.values()
-        )
-        state = {"world_size": mailbox.world_size, "objects": objects, "trainable": trainable, "tensors": kept}
-        return {**state, "has_changes": has_changes}, shared
+        unrestored = (type(subject.target) for subject, entry, _ in taken if entry["obstacle"])
+        return {
+            "world_size": mailbox.world_size,
+            "age_seconds": now.age_seconds,
+            "objects": objects,
+            "data": self.data.select(values, unrestored),
+            "trainable": None if trainable == self._initial_trainable else trainable,
+            "tensors": kept,
+        }
 
-    def _compare(self, scanner: Scanner, subject: _Subject) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the entry of an object in a save, and the tensors that it refers to."""
+    def _compare(
+        self, scanner: Scanner, subject: _Subject, now: Moment, lost: Sequence[Attribute]
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the entry of an object in a save, and the tensors that it refers to.
+
+        `lost` has the changed attributes of datasets that cannot be put back.
+        """
         patches: list[Any] = [None, None]
         tensors: dict[str, Any] = {}
         obstacle = subject.obstacle
@@ -261,7 +250,7 @@ class ScriptState:
         trees = _scan(scanner, subject)
         if trees is None:
             obstacle = "it could not be read"
-        is_clock = self._clocks.build_test(scanner.classes)
+        now = now.for_classes(scanner.classes)
         weights = [self._has_changed_weights(subject, tree) for tree in trees or ()]
         for index, (old, new, earlier) in enumerate(zip(subject.initial, trees or (), subject.restored)):
             has_weights = has_weights or weights[index]
@@ -269,10 +258,13 @@ class ScriptState:
             is_needed = weights[index] or earlier or (index == 0 and (subject.is_own or any(weights)))
             if is_needed and not obstacle:
                 try:
-                    patches[index] = compute_patch(old, new, earlier, is_clock, tensors)
+                    patches[index] = compute_patch(old, new, earlier, now, tensors)
                 except NotRestorableError as error:
                     obstacle = f"{_to_path(error)} has changed, and is not just a number, a text or a tensor"
         has_weights = has_weights or (not subject.is_own and any(subject.restored))
+        if any(patches) and not has_weights and not obstacle:
+            name = next((item.name for item in lost if item.is_set_by(type(subject.target))), None)
+            obstacle = f"it sets {name} in a dataset, which cannot be put back" if name else ""
         if obstacle:
             return {"patches": [None, None], "obstacle": obstacle, "has_weights": has_weights, "constants": 0}, {}
         constants = self._digest_constant_weights(subject, patches)
@@ -316,24 +308,20 @@ class ScriptState:
 
     # --- Resuming ---
 
-    @guarded
-    def read(self, directory: Path) -> None:
-        """Load the files that `write` has added to a checkpoint."""
-        paths = {rank: directory / FILE_NAME.format(rank=rank) for rank in (0, self._mailbox.rank)}
-        load = functools.partial(sys.modules["torch"].load, map_location="cpu", weights_only=True, mmap=True)
-        try:
-            self.load({rank: load(str(path)) for rank, path in paths.items() if path.is_file()})
-        except Exception:
-            _warn_about_failure()
-            raise
+    def read(self, checkpoint: Path, step: int, embedded: Mapping[int, Any] | None = None) -> None:
+        """Keep this rank's state at a checkpoint. With another number of ranks, each gets that of rank 0.
 
-    @guarded
-    def load(self, states: Mapping[int, Any]) -> None:
-        """Keep this rank's state from a checkpoint. With another number of ranks, each gets that of rank 0."""
-        first = states.get(0)
-        is_resized = first is not None and first["world_size"] != self._mailbox.world_size
-        if (state := first if is_resized else states.get(self._mailbox.rank)) is not None:
-            self._saved = {**state, "tensors": {**(first or state)["tensors"], **state["tensors"]}}
+        Raises an error if the job resumes the script and the state is missing. See `state_storage.read`.
+        """
+        mailbox = self._mailbox
+        states = state_storage.read(checkpoint, step, mailbox.rank, mailbox.world_size, embedded)
+        if not states:
+            return
+        self._saved = {**states[-1], "tensors": {**states[0]["tensors"], **states[-1]["tensors"]}}
+        self.entries = {key: value for key, value in self._saved.items() if key not in ("objects", "tensors")}
+        self._began_at -= self._saved.get("age_seconds", 0)
+        if checkpoints.resume.injected:
+            self.data.saved = self._saved.get("data", {})
 
     @guarded
     def put_back(self, *, is_final: bool = True) -> None:
@@ -357,6 +345,7 @@ class ScriptState:
             self._initial_trainable = None
             for name, parameter in self._model.named_parameters():
                 parameter.requires_grad_(saved["trainable"].get(name, parameter.requires_grad))
+        self.data.put_back()
         scanner = Scanner(self._model, self._foreign)
         for subject in subjects:
             entry = saved["objects"][subject.name]
@@ -392,9 +381,10 @@ def _scan(scanner: Scanner, subject: _Subject) -> list[Node]:
 def _apply(scanner: Scanner, subject: _Subject, patches: Sequence[Any], tensors: Mapping[str, Any]) -> str:
     """Apply the patches of an object and its variables. Returns why nothing was applied, or an empty string."""
     changes: list[Callable[[], object]] = []
+    now = Moment.read()
     try:
         for root, patch in zip(subject.roots, patches):
-            plan_changes(scanner, root, patch, tensors, changes)
+            plan_changes(scanner, root, patch, tensors, now, changes)
     except NotRestorableError as error:
         return f"{_to_path(error)} no longer fits what was saved"
     except (KeyError, RuntimeError, TypeError) as error:  # A file is missing, or a device is full.
@@ -425,11 +415,3 @@ def _to_mark(subject: _Subject) -> str:
 
 def _to_path(error: NotRestorableError) -> str:
     return ".".join(map(str, error.args))[:100] or "it"
-
-
-def _warn_about_failure() -> None:
-    checkpoints.warn(
-        "A rank could not save or load the state of the script's callbacks and module.",
-        "Let all ranks take part in each save, and look for an error in the log.",
-        affects_resume=True,
-    )

@@ -1,14 +1,13 @@
 """Carries the Hugging Face Trainer's sum of losses across a resume, so that `train_loss` covers the whole training.
 
 The Trainer adds each loss to a tensor on its rank, and moves the mean of all ranks to a total at each log entry. It
-saves neither. Both are therefore added to the file with the rank's random state, whose other entries the Trainer
-ignores.
+saves neither. Both are therefore kept with the rank's `ScriptState`.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,6 +16,7 @@ from ..patching import guarded
 from . import saving
 
 LOSS_KEY = "deepseekjob_loss"
+"""Stored checkpoints may have the sums in this entry of a rank's random state."""
 
 
 class _Sums(NamedTuple):
@@ -39,13 +39,14 @@ class TrainerLoss:
         """The restored sums, until that tensor is known."""
 
     @guarded
-    def begin(self, checkpoint: str | None) -> None:
-        """Continue the sums of a checkpoint, if it has them. Call this when the Trainer has reset its own."""
+    def begin(self, checkpoint: str | None, saved: Mapping[str, Any] | None) -> None:
+        """Continue the sums that `describe` gave for a checkpoint. Call this when the Trainer has reset its own."""
         trainer = self._trainer
         self._first_step = self._resumed_step = trainer.state.global_step
-        self._restored = sums = _read_sums(Path(checkpoint), trainer.args) if checkpoint else None
-        if sums is None:
+        saved = (saved or _read_sums(Path(checkpoint), trainer.args)) if checkpoint else None
+        if not saved:
             return
+        self._restored = sums = _Sums(*(saved[field] for field in _Sums._fields))
         self._first_step = sums.first_step
         trainer._total_loss_scalar = sums.logged + sums.unlogged  # A finished training may never show its tensor.
         self.follow(getattr(trainer, "_tr_loss", None))
@@ -62,22 +63,8 @@ class TrainerLoss:
             self._trainer._total_loss_scalar = sums.logged
             self._trainer._globalstep_last_logged = sums.logged_step
 
-    def save_with(self, save_random_state: Callable[[], Any]) -> Any:
-        """Run the Trainer's `_save_rng_state`, and add the sums to its file."""
-        torch = sys.modules["torch"]
-        original = torch.save
-        sums = self._describe()
-
-        def save(content: Any, /, *args: Any, **kwargs: Any) -> Any:
-            if sums is not None and isinstance(content, dict) and {"python", "cpu"} <= content.keys():
-                content = {**content, LOSS_KEY: sums}
-            return original(content, *args, **kwargs)
-
-        with saving.replacing(torch, save=save):
-            return save_random_state()
-
     @guarded
-    def _describe(self) -> dict[str, Any] | None:
+    def describe(self) -> dict[str, Any] | None:
         trainer = self._trainer
         if self._unlogged is None:
             return None
@@ -107,12 +94,11 @@ class TrainerLoss:
             return finalize()
 
 
-def _read_sums(checkpoint: Path, arguments: Any) -> _Sums | None:
+def _read_sums(checkpoint: Path, arguments: Any) -> Any:
     """Return the sums of this rank, or those of the first one if the world size has changed."""
     names = [f"rng_state_{arguments.process_index}.pth", "rng_state_0.pth", "rng_state.pth"]
     for name in names if arguments.world_size > 1 else reversed(names):
         if (checkpoint / name).is_file():
             with getattr(sys.modules["transformers.trainer"], "safe_globals", nullcontext)():
-                sums = sys.modules["torch"].load(checkpoint / name, map_location="cpu").get(LOSS_KEY)
-            return _Sums(*(sums[field] for field in _Sums._fields)) if sums else None
+                return sys.modules["torch"].load(checkpoint / name, map_location="cpu").get(LOSS_KEY)
     return None

@@ -1,12 +1,13 @@
 """Finds what has changed in an object, and makes the same change in its counterpart in a later process.
 
 A `Scanner` describes an object as a tree of `Node`, without copying a tensor. `compute_patch` compares two such trees,
-and `plan_changes` turns the patch into assignments. Only numbers, texts and ordinary tensors can be in a patch. Both
-raise `NotRestorableError` before anything is assigned, so an object is restored whole or not at all.
+and `plan_changes` turns the patch into assignments. Only numbers, texts, times and ordinary tensors can be in a patch.
+Both raise `NotRestorableError` before anything is assigned, so an object is restored whole or not at all.
 
 A patch has only types that `torch.load` accepts with `weights_only`. It is None for "unchanged", or one of:
 
 - `("value", value, dtype)`, where `dtype` is empty unless the value is a scalar of NumPy.
+- `("time", clock, distance, detail)` for a time from a clock; see `clocks.py`.
 - `("tensor", mark, device type, whether it was changed in place)`. The tensor is stored apart, under its mark.
 - `("parts", type, {key: patch}, limit)` with every key of a container or attribute of an object, and a deque's limit.
 """
@@ -17,35 +18,33 @@ import ctypes
 import functools
 import hashlib
 import inspect
+import math
 import operator
-import os
 import pickle
 import sys
-import time
 import weakref
 import zlib
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from datetime import datetime
 from enum import Enum, auto
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from ciuic.tensor_digest import Segment, compute_digest
 
-from .. import frameworks
+from .clocks import Moment
+from .own_code import is_own_class, list_names
 from .state_digest import get_local_part, read_shape
 
 MAX_DEPTH = 32
 MAX_INITIAL_ITEMS = 20_000
 """An attribute that begins with more items is taken for a dataset, of which only the length is compared."""
-MAX_ITEMS = 200_000
 MAX_HASHED_ELEMENTS = 2**16
 """The digest of larger tensors is a weighted sum, which is fast on a GPU but often equal for a few small counts."""
-MAX_DEADLINE_SECONDS = 30 * 86400
 _PLAIN_TYPES = (type(None), int, float, str)
 _CONTAINERS = {kind.__name__: kind for kind in (list, tuple, deque, dict, OrderedDict, Counter)}
-_STEADY_CLOCKS = (time.monotonic, time.perf_counter, time.monotonic_ns, time.perf_counter_ns)
 _PICKLED_MODULES = ("random", "numpy.random")
 
 
@@ -89,7 +88,7 @@ class Variables:
         self._holders: dict[str, Any] = {}
         for function in functions:
             code = function.__code__
-            self._holders.update(dict.fromkeys(_list_names(code), function.__globals__))
+            self._holders.update(dict.fromkeys(list_names(code), function.__globals__))
             self._holders.update(zip(code.co_freevars, function.__closure__ or ()))
 
     def read(self) -> dict[str, Any]:
@@ -105,26 +104,6 @@ class Variables:
             holder[name] = value
         else:
             holder.cell_contents = value
-
-
-def _list_names(code: Any) -> Iterator[str]:
-    yield from code.co_names
-    for inner in filter(inspect.iscode, code.co_consts):
-        yield from _list_names(inner)
-
-
-def is_own_class(kind: type) -> bool:
-    """Return whether a class is from neither Python nor a known framework."""
-    return _is_own_package(str(kind.__module__).partition(".")[0])
-
-
-@functools.cache
-def _is_own_package(package: str) -> bool:
-    if package == "__main__":
-        return True
-    file = getattr(sys.modules.get(package), "__file__", None) or ""
-    is_standard = file.startswith(f"{os.__file__.rpartition('/')[0]}/") and "-packages/" not in file
-    return not (is_standard or package in (*sys.builtin_module_names, "numpy", *frameworks.list_trusted_packages()))
 
 
 # --- Scanning ---
@@ -152,7 +131,7 @@ class Scanner:
         self._saved_memory = set(map(_locate, (*model.parameters(), *buffers)))
         self._module_internals = {*vars(self._torch.nn.Module()), "_compiled_call_impl"}
         self._tensors: dict[int, Node] = {}
-        self._room = 0
+        self._room: float = 0
         self.classes: set[type] = set()
         """The classes of the objects that the last scan has looked into."""
 
@@ -163,7 +142,7 @@ class Scanner:
         for name, value in self.list_parts(root).items():
             parts[name] = Node(Kind.BULK, (id(value), len(value) if isinstance(value, (list, dict)) else 0))
             if initial is None or name not in initial.parts or initial.parts[name].kind is not Kind.BULK:
-                self._room = MAX_INITIAL_ITEMS if initial is None else MAX_ITEMS
+                self._room = MAX_INITIAL_ITEMS if initial is None else math.inf
                 with suppress(_TooLargeError):
                     parts[name] = self._describe(value, (id(root),))
         return Node(Kind.OBJECT, type(root).__name__, parts)
@@ -196,7 +175,7 @@ class Scanner:
 
     def _describe(self, value: Any, outer: tuple[int, ...]) -> Node:
         kind = type(value)
-        if kind in _PLAIN_TYPES:
+        if kind in _PLAIN_TYPES or kind is datetime:
             return Node(Kind.VALUE, value, detail="")
         if kind.__module__ == "numpy" and isinstance(value, sys.modules["numpy"].number):
             is_plain = type(value.item()) in _PLAIN_TYPES
@@ -308,41 +287,7 @@ def list_tensors(node: Node, patch: Any = None) -> Iterator[Node]:
 # --- Comparing ---
 
 
-class Clocks:
-    """Recognizes a number that was read from a clock since this object was created, or a deadline made from one."""
-
-    def __init__(self) -> None:
-        self._began_at = time.time() - 1
-        self._steady_began_at = time.monotonic() - 1
-
-    def build_test(self, classes: Iterable[type]) -> Callable[[object], bool]:
-        """Return the test for the numbers of an object whose parts have these classes."""
-        now = time.time() + 1
-        ranges = [(self._began_at * scale, now * scale) for scale in (1, 1e3, 1e9)]
-        float_ranges = [(self._began_at, now + MAX_DEADLINE_SECONDS)]
-        if any(map(_names_steady_clock, classes)):  # It counts from the boot, so any number may look like it.
-            now = time.monotonic() + 1
-            ranges += [(self._steady_began_at * scale, now * scale) for scale in (1, 1e9)]
-            float_ranges.append((self._steady_began_at, now + MAX_DEADLINE_SECONDS))
-        by_type: dict[type, Any] = {int: ranges, float: ranges + float_ranges}
-        return lambda value: any(low <= value <= high for low, high in by_type.get(type(value), ()))
-
-
-@functools.cache
-def _names_steady_clock(kind: type) -> bool:
-    names = {"default_timer", *(clock.__name__ for clock in _STEADY_CLOCKS)}
-    members = (member for base in filter(is_own_class, kind.__mro__) for member in vars(base).values())
-    return any(
-        name in names or any(function.__globals__.get(name) is clock for clock in _STEADY_CLOCKS)
-        for function in map(inspect.unwrap, filter(inspect.isfunction, members))
-        if inspect.isfunction(function)
-        for name in _list_names(function.__code__)
-    )
-
-
-def compute_patch(
-    old: Node | None, new: Node, earlier: Any, is_clock: Callable[[object], bool], tensors: dict[str, Any]
-) -> Any:
+def compute_patch(old: Node | None, new: Node, earlier: Any, now: Moment, tensors: dict[str, Any]) -> Any:
     """Return the patch that turns `old` into `new`, and add the tensors that it needs to `tensors`.
 
     `earlier` is the patch that this process was resumed with. What that has changed stays in every later one.
@@ -360,7 +305,7 @@ def compute_patch(
             try:
                 if key in new.parts:
                     parts[key] = compute_patch(
-                        old_parts.get(key), new.parts[key], earlier_parts.get(key), is_clock, tensors
+                        old_parts.get(key), new.parts[key], earlier_parts.get(key), now.enter(key), tensors
                     )
                 else:
                     _require_data(old_parts[key])
@@ -370,8 +315,9 @@ def compute_patch(
         return None if is_same else ("parts", new.mark, parts, new.detail)
     if is_alike and earlier is None:
         return None
-    if new.kind is Kind.VALUE and not is_clock(new.mark):
-        return "value", new.mark, new.detail
+    if new.kind is Kind.VALUE:
+        time = now.describe(new.mark)
+        return ("time", *time) if time else ("value", new.mark, new.detail)
     if new.kind is not Kind.TENSOR:
         raise NotRestorableError
     tensor = new.detail.reference()
@@ -399,7 +345,12 @@ _MISSING = object()
 
 
 def plan_changes(
-    scanner: Scanner, current: Any, patch: Any, tensors: Mapping[str, Any], changes: list[Callable[[], object]]
+    scanner: Scanner,
+    current: Any,
+    patch: Any,
+    tensors: Mapping[str, Any],
+    now: Moment,
+    changes: list[Callable[[], object]],
 ) -> Any:
     """Return the value that a patch makes of `current`, once the functions that this adds to `changes` were called.
 
@@ -411,6 +362,8 @@ def plan_changes(
         return current
     if patch[0] == "value":
         return getattr(sys.modules["numpy"], patch[2])(patch[1]) if patch[2] else patch[1]
+    if patch[0] == "time":
+        return now.restore(current, *patch[1:])
     if patch[0] == "tensor":
         return _plan_tensor(scanner, current, tensors[patch[1]], patch[2], patch[3], changes)
     _, name, patches, limit = patch
@@ -424,7 +377,7 @@ def plan_changes(
         if part is None and key not in old and not isinstance(current, (list, tuple, deque)):
             continue  # An edit of the script has removed it.
         try:
-            new[key] = plan_changes(scanner, old.get(key, _MISSING), part, tensors, changes)
+            new[key] = plan_changes(scanner, old.get(key, _MISSING), part, tensors, now, changes)
         except NotRestorableError as error:
             raise NotRestorableError(key, *error.args) from None
     if isinstance(current, tuple):

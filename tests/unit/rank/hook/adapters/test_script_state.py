@@ -5,12 +5,15 @@ import math
 import random
 import time
 from collections import defaultdict, deque
+from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
 
-from ciuic.hook.adapters import script_state
+from ciuic.hook.adapters import script_state, state_storage
 from ciuic.hook.adapters.script_state import Conventions, ScriptState
+from ciuic.hook.resume.data_state import list_datasets
 
 torch = pytest.importorskip("torch")
 numpy = pytest.importorskip("numpy")
@@ -21,18 +24,20 @@ class Callback:
         self.count, self.value = 0, value
 
     def on_step_end(self):
-        return time.monotonic()
+        pass
 
 
 @pytest.fixture(autouse=True)
 def job(monkeypatch):
     job = SimpleNamespace(warnings=[], is_resumable=True, resume=SimpleNamespace(injected="checkpoint"))
-    job.record = SimpleNamespace(briefing=SimpleNamespace(marks=[]))
+    job.record = SimpleNamespace(briefing=SimpleNamespace(marks=[], stages=[]))
+    job.restored, job.loading = SimpleNamespace(is_in_automatic_save=bool), nullcontext
     job.stages = SimpleNamespace(
         add_mark=job.record.briefing.marks.append, rule_out_resume=lambda: setattr(job, "is_resumable", False)
     )
     job.warn = lambda cause, remedy, affects_resume: job.warnings.append(cause)
     monkeypatch.setattr(script_state, "checkpoints", job)
+    monkeypatch.setattr(state_storage, "checkpoints", job)
     return job
 
 
@@ -43,9 +48,9 @@ def model():
 
 @pytest.fixture
 def start(model, tmp_path):
-    def start(callback):
-        state = ScriptState(Conventions(("on_step_end",), "state", "on_save"), 1)
-        state.read(tmp_path)
+    def start(callback, dataset=None):
+        state = ScriptState(Conventions(("on_step_end",), "state", "on_save"), 1, lambda: list_datasets("a", dataset))
+        state.read(tmp_path, 5)
         state.begin(model, [callback], ())
         state.put_back()
         return state
@@ -91,9 +96,6 @@ OTHERS = {
     "flag in a list": (list, lambda _: [1, True]),
     "handle": (lambda: None, lambda _: torch.nn.ReLU().register_forward_hook(print)),
     "closed handle": (object, lambda _: None),
-    "time": (lambda: 0, lambda _: time.time()),
-    "steady time": (lambda: None, lambda _: time.monotonic()),
-    "deadline": (lambda: None, lambda _: time.time() + 3600),
     "set": (set, lambda old: old.add(1) or old),
     "array": (lambda: numpy.zeros(3), lambda old: old.fill(1) or old),
     "generator": (lambda: random.Random(0), lambda old: old.random() and old),
@@ -155,7 +157,8 @@ def test_frozen_teacher_is_not_stored_and_prevents_nothing(start, tmp_path, mode
     callback.count, callback.value = 1, teacher
     state.end_step()
     train(model)
-    assert state.gather(5)[0]["tensors"] == {} and job.is_resumable and not job.warnings
+    state.write(tmp_path, 5)
+    assert torch.load(*tmp_path.iterdir())["tensors"] == {} and job.is_resumable and not job.warnings
     assert state.find_obstacle([callback]) is None
 
 
@@ -187,14 +190,122 @@ def test_only_an_injected_resume_puts_anything_back(start, tmp_path, model, job,
     assert (resumed.count, model.bias.requires_grad) == ((1, False) if is_injected else (0, True))
 
 
-def test_no_file_is_added_if_only_the_framework_has_state(start, tmp_path, model):
+def test_callback_with_its_own_state_is_left_to_the_framework(start, tmp_path):
     class Exportable(Callback):
         def state(self):
             return {}
 
-    for callback in (Callback(model.state_dict()), Exportable()):
-        state = start(callback)
-        callback.count += isinstance(callback, Exportable)
-        train(model)
+    state = start(first := Exportable())
+    first.count = 1
+    state.write(tmp_path, 5)
+    start(resumed := Exportable())
+    assert resumed.count == 0
+
+
+def test_list_that_grows_has_no_limit_on_its_items(start, tmp_path):
+    state = start(first := Callback([]))
+    first.value += range(201_000)
+    state.write(tmp_path, 5)
+    start(resumed := Callback([]))
+    assert resumed.value == first.value
+
+
+class Timer(Callback):
+    began = deadline = date = None
+
+    def on_step_end(self):
+        now = time.monotonic()
+        self.began = now
+        self.deadline = time.time() + 3600
+        self.date = datetime.now(UTC)
+        self.value = [time.time_ns()]
+
+
+def pause(monkeypatch, seconds):
+    """Let the wall clock advance, and the steady one begin again, as on another node."""
+    wall, steady = time.time() + seconds, seconds / 100
+    monkeypatch.setattr(time, "time", lambda: wall)
+    monkeypatch.setattr(time, "monotonic", lambda: steady)
+
+
+def test_time_is_shifted_by_each_pause(start, tmp_path, monkeypatch):
+    state = start(first := Timer())
+    first.on_step_end()
+    first.count = time.monotonic()  # A number that only looks like a time.
+    for seconds in (1e4, 2e4):
         state.write(tmp_path, 5)
-    assert not list(tmp_path.iterdir())
+        pause(monkeypatch, 1e4)
+        state = start(resumed := Timer())
+        assert resumed.count == first.count and resumed.began == pytest.approx(100, abs=60)
+        assert resumed.deadline - first.deadline == pytest.approx(seconds, abs=60)
+        assert (resumed.value[0] - first.value[0]) / 1e9 == pytest.approx(seconds, abs=60)
+        assert (resumed.date - first.date) / timedelta(seconds=1) == pytest.approx(seconds, abs=60)
+
+
+def test_time_of_the_new_process_is_kept(start, tmp_path):
+    state = start(first := Callback(time.time() - 9))
+    first.count, first.value = 1, time.time()
+    state.write(tmp_path, 5)
+    start(resumed := Callback(began := time.time() + 9))
+    assert vars(resumed) == {"count": 1, "value": began}
+
+
+class Resize:
+    size = 8
+
+    def __call__(self, row):
+        return row[: self.size]
+
+
+class Images(torch.utils.data.Dataset):
+    size, shard_number, shard, epoch, order = 8, None, None, 0, None
+
+    def __init__(self):
+        self.cache, self.transforms = {}, [Resize()]
+
+    def __getitem__(self, index):
+        self.cache[index] = self.read_shard(index)
+
+    def read_shard(self, number):
+        if number != self.shard_number:
+            self.shard_number, self.shard = number, [number]
+
+    def set_epoch(self, epoch):
+        if epoch != self.epoch:
+            self.epoch, self.order = epoch, [epoch]
+
+
+class SetsSize(Callback):
+    def change(self, images):
+        self.count = images.size = 32
+
+
+class SetsTransform(Callback):
+    def change(self, images):
+        self.count = images.transforms[0].size = 32
+
+
+class SetsEpoch(Callback):
+    def change(self, images):
+        self.count = 32
+        images.set_epoch(3)
+
+
+class DoublesOnce(Callback):
+    def change(self, images):
+        self.count, self.value = 32, True
+        images.size *= 2
+
+
+@pytest.mark.parametrize("kind", [SetsSize, SetsTransform, SetsEpoch, DoublesOnce])
+def test_callback_and_dataset_come_back_together_or_not_at_all(start, tmp_path, kind):
+    state = start(callback := kind(), torch.utils.data.Subset(images := Images(), [0]))
+    callback.change(images)
+    for _ in range(2):
+        images[7]
+        state.write(tmp_path, 5)
+        state = start(callback := kind(), torch.utils.data.Subset(images := Images(), [0]))
+        restored = {name: value for name, value in vars(images).items() if name != "transforms"}
+        assert (callback.count, restored) == (
+            (32, {"cache": {}, "size": 32}) if kind is SetsSize else (0, {"cache": {}})
+        )
