@@ -928,8 +928,9 @@ class Reason(enum.StrEnum):
         Severity.CRITICAL,
         Text("The script did not continue from the restored checkpoint.", "脚本未从已恢复的检查点继续训练。"),
         effect=Text(
-            "The checkpoint is kept. Training continues, unless the ranks are at different steps.",
-            "检查点会保留。训练继续，除非各 rank 的步数不一致。",
+            "The checkpoint is kept. Training continues, unless the ranks are at different steps or the file to resume"
+            " from is unclear.",
+            "检查点会保留。训练继续，除非各 rank 的步数不一致，或无法确定用于续训的文件。",
         ),
         remedy=Text(
             f"Make the script load the restored checkpoint, for example with `{RESUME_SETTING}`.",

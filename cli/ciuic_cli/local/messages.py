@@ -79,7 +79,8 @@ def describe_protection(job: Job, use: CheckpointUse, shell_effect: ShellEffect 
     if protection is Protection.RESUME_ARGS:
         return f"Protected: after a crash or a hang, the command starts again with {_join_resume_args(job)} added."
     if protection is Protection.ADAPTER:
-        return f"Protected from the first checkpoint on: after a crash or a hang, {use.adapter} resumes from it."
+        framework = use.adapter or "the framework"
+        return f"Protected from the first checkpoint on: after a crash or a hang, {framework} resumes from it."
     return "Protected from the first checkpoint on, if the command loads it when it starts again."
 
 

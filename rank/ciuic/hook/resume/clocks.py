@@ -52,7 +52,7 @@ class Moment(NamedTuple):
             return "date", value.timestamp() - self.wall_seconds, None if zone is None else zone.total_seconds()
         if type(value) not in (int, float):
             return None
-        clocks = [("wall", self.wall_seconds, (1, 10**3, 10**9))]
+        clocks: list[tuple[str, float, tuple[int, ...]]] = [("wall", self.wall_seconds, (1, 10**3, 10**9))]
         if self.is_in_steady_attribute and value:
             clocks.append(("steady", self.steady_seconds, (1, 10**9)))
         for clock, now, scales in clocks:
@@ -75,7 +75,7 @@ class Moment(NamedTuple):
 @functools.cache
 def _list_steady_attributes(kind: type) -> set[str]:
     """Return the attributes in the statements of a class that read the steady clock, and compute no duration."""
-    attributes = set()
+    attributes: set[str] = set()
     for _, function in list_functions(kind):
         aliases = (name for name, value in function.__globals__.items() if any(value is c for c in _STEADY_CLOCKS))
         sources = {*_STEADY_NAMES, *aliases}

@@ -118,11 +118,12 @@ class DataState:
 
 def _list_marks(target: Any, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[Any, Attribute], object]]:
     """Yield the attributes of an object and its transforms, each with its value if that is plain, else its identity."""
-    cached = list_assigned(type(target), *_READERS, "__call__", "forward")
+    kind: type = type(target)
+    cached = list_assigned(kind, *_READERS, "__call__", "forward")
     for name, value in getattr(target, "__dict__", {}).items():
-        if name in cached or (name.startswith("_") and not is_own_class(type(target))):
+        if name in cached or (name.startswith("_") and not is_own_class(kind)):
             continue
-        yield (path, Attribute(type(target), name)), repr(value) if _is_plain(_to_builtin(value)) else id(value)
+        yield (path, Attribute(kind, name)), repr(value) if _is_plain(_to_builtin(value)) else id(value)
         is_short_list = type(value) in (list, tuple) and len(value) <= MAX_LENGTH
         for index, part in enumerate(value if is_short_list else [value]):
             if callable(part) and not inspect.isroutine(part) and not inspect.isclass(part) and len(path) < MAX_DEPTH:
