@@ -148,6 +148,11 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_
     """The checksum of each block. A file of the script's own directory gets them during its upload."""
     extents: tuple[Extent, ...] = ()
     mode: int = DEFAULT_MODE
+    is_found: bool = False
+    """Whether the agent has found the file among the command's outputs. Nobody has reported it or named its
+    directory."""
+    is_early: bool = False
+    """Whether such a file is unchanged since before the first step."""
 
     def is_start_of(self, path: Path | str, present: FileVersion | None) -> bool:
         """Return whether a file, whose version is `present`, is this one with more bytes appended."""
