@@ -26,9 +26,11 @@ CHECKSUMS = {
     "80e24e47/loop.tar.gz": "51c799beafb6cd80a1795e871edba00fbff9b95fe53d2b84e718679cb9f0692f",
     "80e24e47/results.tar.gz": "90e125f7cd411ed35e398ad2a3df52fc6644096c30322a4cf8e6a6a6bfeeaf3b",
     "80e24e47/stage.tar.gz": "c74948cf82978da7f7c0ed6af1f484e8871d95cdf0e3442f9fbc0e538f33ad79",
+    "aefa2740/loop-files.tar.gz": "7a8b01d7c573adcd69c861bc1df23f620554f0a568b17dfcb38937d213867c60",
     "aefa2740/objects-lightning.tar.gz": "d380167ac58238826e15f18a8c83ff92a5298bd29066fda12636043279533bae",
     "aefa2740/objects-trainer.tar.gz": "15005977cbca92d69a10762bf1bf06afa73f0b1f032c2f77040a86eaa7553460",
     "aefa2740/seed.tar.gz": "fa11b9fa3775b5e13c1f1db29152422bfa0fc8be0d85ddab2c0b5e311afe7145",
+    "aefa2740/trainer-files.tar.gz": "2a5ce2d1534bd53822def1c62beab1b0d99843712aa6ca35c94c110be9adf266",
 }
 """Add each new directory or archive of tests/golden. Never change or remove an entry."""
 

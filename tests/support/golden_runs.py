@@ -7,8 +7,14 @@ from pathlib import Path
 from tests.support import ROOT
 
 COMMITS = ("1429caf1", "b5948e6b")
-OUTPUTS_COMMIT = "80e24e47"
-"""This commit has written the archives `loop`, `results` and `stage`, and one local run."""
+OUTPUTS = {
+    "loop": "80e24e47",
+    "results": "80e24e47",
+    "stage": "80e24e47",
+    "loop-files": "aefa2740",
+    "trainer-files": "aefa2740",
+}
+"""The archives of scripts in pods without `checkpoint.directory`, and the commit that has written each."""
 COMMANDS = {
     "finetune": ("finetune", "model", "data.jsonl"),
     "adapter": ("finetune", "model", "count.jsonl", "--lr", "0.02"),

@@ -1,4 +1,4 @@
-"""New pods continue the checkpoints that 80e24e47 has stored for scripts without `checkpoint.directory`."""
+"""New pods continue the checkpoints that earlier commits have stored for scripts without `checkpoint.directory`."""
 
 import fcntl
 import io
@@ -19,25 +19,31 @@ from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import has_exited, quiesce
 from tests.support.checkpoint_files import read_tree
 from tests.support.fakes.agent_server import FakeAgentServer
-from tests.support.golden_runs import OUTPUTS_COMMIT, unpack
+from tests.support.golden_runs import OUTPUTS, unpack
 from tests.support.local_runs import build_environ
 from tests.support.processes.agents import attempt_link, start_directive
 from tests.support.stored_versions import read_newest_files
 from tools.processes.agent_process import AgentProcess
 
-SAVED = {"loop": CheckpointId(20, 1), "stage": CheckpointId(10, 1)}
+SAVED = {
+    "loop": [CheckpointId(20, 1)],
+    "stage": [CheckpointId(10, 1)],
+    "loop-files": [CheckpointId(10, 1), CheckpointId(20, 2)],
+    "trainer-files": [CheckpointId(10, 1), CheckpointId(20, 2)],
+}
+"""The last checkpoint of each stored attempt."""
 Resume = Callable[..., Awaitable[AgentProcess]]
 
 
 @pytest.fixture
 def golden(archive: str, tmp_path: Path) -> Path:
-    return unpack(OUTPUTS_COMMIT, archive, tmp_path / "golden")
+    return unpack(OUTPUTS[archive], archive, tmp_path / "golden")
 
 
 @pytest.fixture
 def work(archive: str, golden: Path) -> Iterator[Path]:
     """Provide the working directory of a new pod. A checkpoint has its signed path, so the tests must take turns."""
-    base = Path("/tmp/golden", OUTPUTS_COMMIT, archive)
+    base = Path("/tmp/golden", OUTPUTS[archive], archive)
     base.mkdir(parents=True, exist_ok=True)
     lock_fd = os.open(base, os.O_RDONLY)
     try:
@@ -57,7 +63,7 @@ def locate_run(golden: Path) -> StoreConfig:
 
 @pytest.fixture
 def resume(archive: str, golden: Path, work: Path, agent_server: FakeAgentServer, new_agent: NewAgent) -> Resume:
-    """Return a function that starts attempt 2 in one pod."""
+    """Return a function that starts the next attempt in one pod."""
 
     async def start(slot: int = 0, nodes: int = 1, **environment: str) -> AgentProcess:
         agent = new_agent(
@@ -70,11 +76,12 @@ def resume(archive: str, golden: Path, work: Path, agent_server: FakeAgentServer
         )
         agent.working_directory = work
         agent.start()
-        lineage = (attempt_link(1), attempt_link(2, 1, SAVED[archive]))
-        fields = {"slot": slot, "parent": 1, "path_key": "key"}
-        ready = await quiesce(agent_server, agent, 2, lineage=lineage[:1], **fields)
+        saved = SAVED[archive]
+        lineage = (attempt_link(1), *(attempt_link(item.attempt + 1, item.attempt, item) for item in saved))
+        fields = {"slot": slot, "parent": len(saved), "path_key": "key"}
+        ready = await quiesce(agent_server, agent, len(lineage), lineage=lineage[:-1], **fields)
         rendezvous = ready.rendezvous or "127.0.0.1:1"  # The ranks of the loop do not connect to each other.
-        directive = start_directive(2, rendezvous, restore=SAVED[archive], lineage=lineage, **fields)
+        directive = start_directive(len(lineage), rendezvous, restore=saved[-1], lineage=lineage, **fields)
         await agent_server.send_directive(0, directive)
         return agent
 
@@ -83,6 +90,11 @@ def resume(archive: str, golden: Path, work: Path, agent_server: FakeAgentServer
 
 def read_visible_files(work: Path) -> dict[str, bytes]:
     return {name: content for name, content in read_tree(work).items() if "/." not in f"/{name}"}
+
+
+def download(golden: Path) -> dict[str, bytes | str]:
+    store = locate_run(golden)
+    return read_newest_files(CheckpointRepository(DirectoryStore(store), store.prefix, compatibility_key=""))
 
 
 async def wait_for_end(server: FakeAgentServer) -> Report:
@@ -107,10 +119,28 @@ async def test_loop_ends_as_without_the_upgrade_and_keeps_its_names(
     await wait_for_end(agent_server)
     await agent.wait_for_log("weights [0.6117, 1.1688];")
     assert "starts after step 20;" in agent.log
-    store = locate_run(golden)
-    files = read_newest_files(CheckpointRepository(DirectoryStore(store), store.prefix, compatibility_key=""))
+    files = download(golden)
     assert files.keys() >= read_tree(golden / "downloaded/checkpoint").keys()
     assert torch.load(io.BytesIO(files["last.pt"]))["step"] == 30
+
+
+@pytest.mark.parametrize("archive", ["loop-files", "trainer-files"])
+async def test_files_of_earlier_pods_keep_their_names_when_the_script_ends(
+    resume: Resume, golden: Path, work: Path, agent_server: FakeAgentServer
+) -> None:
+    agent = await resume()
+    await wait_for_end(agent_server)
+    await agent.wait_for_log("starts after step 20;")
+    restored = read_tree(golden / "restored/pod-0")
+    changed = {name for name, _ in restored.items() - read_visible_files(work).items()}
+    assert changed == restored.keys() & {"out/log.txt", "out/ckpt/last.pt"}
+
+    files = download(golden)
+    before = read_tree(golden / "downloaded/newest")
+    assert files.keys() >= before.keys() - {"attempt-1/loss.csv"}  # The new pod has written `loss.csv` again.
+    assert files["log.txt"] == b"10\n20\n30\n" and files["reports/from-20.txt"] == b"30\n"
+    assert files["loss.csv"].endswith(b"30\n")
+    assert all(files[name] == before[name] for name in ("split.json", "reports/from-0.txt", "reports/from-10.txt"))
 
 
 @pytest.mark.parametrize("archive", ["stage"])

@@ -11,7 +11,7 @@ from deepseekjob.cluster.records import read_history
 from tests.support.checkpoint_files import read_tree
 from tests.support.cli_apps import app
 from tests.support.golden_jobs import GoldenCluster, golden
-from tests.support.golden_runs import OUTPUTS_COMMIT, RUNS, GoldenRun, select_runs, unpack
+from tests.support.golden_runs import OUTPUTS, RUNS, GoldenRun, select_runs, unpack
 
 __all__ = ["golden"]
 
@@ -86,11 +86,11 @@ def test_results_and_checkpoints_of_deleted_cluster_jobs_are_downloaded(
     assert "[rank 0] starting after step 14" in call_on("script", "logs", "script")
 
 
-@pytest.mark.parametrize("archive", ["loop", "results", "stage"])
+@pytest.mark.parametrize("archive", OUTPUTS)
 @pytest.mark.parametrize(("version", "options"), [("newest", ()), ("checkpoint", ("--checkpoint", "latest"))])
 def test_outputs_of_a_script_are_downloaded_with_the_same_names(
     archive: str, version: str, options: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(unpack(OUTPUTS_COMMIT, archive, tmp_path / "golden"))
+    monkeypatch.chdir(unpack(OUTPUTS[archive], archive, tmp_path / "golden"))
     call("download", "tiny", "copy", *options, "--store", str(Path("store").absolute()), "--run", "x/tiny")
     assert read_tree(Path("copy")) == read_tree(Path("downloaded", version)) != {}
