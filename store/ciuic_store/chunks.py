@@ -84,10 +84,14 @@ class ChunkWriter:
         """The files of which the writer may have kept blocks without reading them again."""
         self.changed: list[str] = []
         """The files that the last upload has left out or at an older version, because they changed while it ran."""
+        self.postponed: list[str] = []
+        """The same for the files that were beyond its budget."""
 
     def continue_from(self, root: str, files: dict[str, FileEntry]) -> None:
         """Take note of stored files, such as those of the restored checkpoint, and forget all others."""
-        self._previous = {_join(root, name): entry for name, entry in files.items() if entry.extents}
+        # An empty file has no extents, so only the others show whether it is from the store or from a peer.
+        is_stored = all(entry.extents for entry in files.values() if entry.version.size_bytes)
+        self._previous = {_join(root, name): entry for name, entry in files.items() if entry.extents or is_stored}
         self._pieces = {}
         self._starts = {}
         self._long_logs &= self._previous.keys()
@@ -96,9 +100,13 @@ class ChunkWriter:
             if entry.role is FileRole.LOG and len(entry.crc32s) > 1:
                 self._long_logs.add(path)
 
-    def list_chunks(self) -> set[str]:
-        """Return the chunks of the last stored part."""
-        return {extent.chunk for entry in self._previous.values() for extent in entry.extents}
+    def list_chunks(self) -> dict[str, int]:
+        """Return the least size in bytes of each chunk of the last stored part, and of the files that it has begun."""
+        previous = (extent for entry in self._previous.values() for extent in entry.extents)
+        sizes: dict[str, int] = {}
+        for chunk, offset, size_bytes in itertools.chain(previous, *(start.extents for start in self._starts.values())):
+            sizes[chunk] = max(sizes.get(chunk, 0), offset + size_bytes)
+        return sizes
 
     def forget(self, paths: Set[str]) -> None:
         """Upload these files again. A write through a memory mapping need not change the time of a file."""
@@ -106,22 +114,25 @@ class ChunkWriter:
         self._pieces = {piece: stored for piece, stored in self._pieces.items() if piece.file.path not in paths}
 
     def upload(
-        self, local: LocalPart, is_needed: Callable[[], bool], postponed: Set[str] = frozenset()
+        self, local: LocalPart, is_needed: Callable[[], bool], deferrable: Sequence[str] = (), budget_bytes: int = 0
     ) -> CheckpointPart:
         """Upload the pieces that the store lacks, and return the part with their places. Call it again after an error.
 
-        The result has the `postponed` files only in the version, if any, that the store already has.
+        The `deferrable` files are uploaded in their order, up to `budget_bytes`. From the first one that is incomplete,
+        the result has them only in the version, if any, of the last stored part.
 
         Raises StoreError, TransferCanceledError, OSError, or FileChangedError if a file of the save itself has changed.
         """
         part = local.part
         self._forget_deleted_chunks()
-        missing = []
         identified = {name: _identify(_join(part.root, name), entry) for name, entry in part.files.items()}
-        for name, file in identified.items():
-            if name not in postponed:
-                self._find_start(local, name, file, is_needed)
-                missing += [(name, piece) for piece in self._split(file) if piece not in self._pieces]
+        awaited = dict(identified)
+        queue = {name: awaited.pop(name) for name in deferrable}
+        missing = [
+            (name, piece) for name in awaited for piece in self._list_missing(local, name, awaited[name], is_needed)
+        ]
+        taken, postponed = self._take_pieces(local, queue, budget_bytes, is_needed)
+        missing += taken
         # The script may overwrite the save at any time, so it goes first.
         missing.sort(key=lambda item: part.files[item[0]].role is not FileRole.SAVE)
         # What was appended stays in use for long, and would keep a pack of files that are replaced in the meantime.
@@ -129,23 +140,57 @@ class ChunkWriter:
         groups += _group(item for item in missing if item[1].span.start % BLOCK_BYTES)
         run_concurrently(lambda pieces: self._upload_chunk(local, pieces, is_needed), groups, CONCURRENT_CHUNKS)
 
+        self._extend_starts()
         files = {}
         self.changed = []
         for name, entry in part.files.items():
             file = identified[name]
-            stored = self._locate(file, entry)
+            stored = None if name in postponed else self._locate(file, entry)
             if stored is None and entry.role.is_needed:
                 raise FileChangedError(name)
-            if stored is None and Path(file.path).exists():
-                if entry.role.is_saved and not part.name:  # It may hold the state.
+            if stored is None and (name in postponed or Path(file.path).exists()):
+                if name in awaited and entry.role.is_saved and not part.name:  # It may hold the state.
                     raise FileChangedError(name)
-                self.changed.append(name)
+                if name not in postponed:
+                    self.changed.append(name)
                 if (previous := self._previous.get(file.path)) is not None:
                     stored = self._locate(_identify(file.path, previous), replace(previous, role=entry.role))
             if stored is not None:
                 files[name] = stored
+        begun = {file: self._starts[file] for file in postponed.values() if file in self._starts}
+        self.postponed = list(postponed)
         self.continue_from(part.root, files)
+        self._starts |= begun
         return replace(part, files=files)
+
+    def _list_missing(self, local: LocalPart, name: str, file: _File, is_needed: Callable[[], bool]) -> list[_Piece]:
+        self._find_start(local, name, file, is_needed)
+        return [piece for piece in self._split(file) if piece not in self._pieces]
+
+    def _take_pieces(
+        self, local: LocalPart, queue: dict[str, _File], budget_bytes: int, is_needed: Callable[[], bool]
+    ) -> tuple[list[tuple[str, _Piece]], dict[str, _File]]:
+        """Return the first missing pieces that fit into a budget, and the files that must then wait.
+
+        At least one block is taken, so that a file of any size arrives in the end.
+        """
+        taken: list[tuple[str, _Piece]] = []
+        for position, (name, file) in enumerate(queue.items()):
+            for piece in self._list_missing(local, name, file, is_needed):
+                span = piece.span
+                if len(span) > budget_bytes:
+                    span = span[: max(budget_bytes // BLOCK_BYTES, 0 if taken else 1) * BLOCK_BYTES]
+                if span:
+                    taken.append((name, _Piece(file, span)))
+                    budget_bytes -= len(span)
+                if span != piece.span:
+                    rest = list(queue.items())[position:]
+                    return taken, {name: file for name, file in rest if not self._is_in_last_part(file)}
+        return taken, {}
+
+    def _is_in_last_part(self, file: _File) -> bool:
+        previous = self._previous.get(file.path)
+        return previous is not None and _identify(file.path, previous) == file
 
     def _forget_deleted_chunks(self) -> None:
         known = (*self._starts.values(), *self._pieces.values())
@@ -190,19 +235,24 @@ class ChunkWriter:
             return []
         return [_Piece(file, rest[span.start : span.stop]) for span in list_blocks(len(rest), CHUNK_BYTES)]
 
-    def _locate(self, file: _File, entry: FileEntry) -> FileEntry | None:
-        """Return an entry with its places, or None unless all of its pieces are stored with the expected checksums."""
-        extents, crc32s = self._starts.get(file, _NOTHING)
-        for piece in self._split(file):
-            stored = self._pieces.get(piece)
-            if stored is None:
-                return None
-            extents += stored.extents
+    def _extend_starts(self) -> None:
+        """Add each uploaded piece to the stored start that it follows. Of two at one offset, the longer one counts."""
+        for piece in sorted(self._pieces, key=lambda piece: (piece.span.start, -piece.span.stop)):
+            start = self._starts.get(piece.file, _NOTHING)
+            if start.size_bytes != piece.span.start:
+                continue
+            stored = self._pieces[piece]
+            crc32s = start.crc32s + stored.crc32s
             if offset := piece.span.start % BLOCK_BYTES:
-                whole = checksum.combine_crc32s([(crc32s[-1], offset), (stored.crc32s[0], len(piece.span))])
-                crc32s = (*crc32s[:-1], whole)
-            else:
-                crc32s += stored.crc32s
+                whole = checksum.combine_crc32s([(start.crc32s[-1], offset), (stored.crc32s[0], len(piece.span))])
+                crc32s = (*start.crc32s[:-1], whole)
+            self._starts[piece.file] = _Stored(start.extents + stored.extents, crc32s)
+
+    def _locate(self, file: _File, entry: FileEntry) -> FileEntry | None:
+        """Return an entry with its places, or None unless all of its bytes are stored with the expected checksums."""
+        extents, crc32s = self._starts.get(file, _NOTHING)
+        if self._split(file):
+            return None
         if entry.crc32s and entry.crc32s != crc32s:
             return None
         return replace(entry, crc32s=crc32s, extents=extents)

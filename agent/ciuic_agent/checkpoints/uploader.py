@@ -33,6 +33,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 
 from ciuic.protocol.records import CheckpointId
 from ciuic.protocol.units import format_bytes
@@ -284,7 +285,7 @@ class Uploader:
         return (
             self._upload_next()
             or self._commit_next()
-            or self._source.upload_update(lambda: not self.has_pending_shards())
+            or self._upload_update()
             or self._delete_next()
             or self._begin_due_retention()
         )
@@ -427,6 +428,18 @@ class Uploader:
             logger.warning("skipping the upload of checkpoint %s: %s", checkpoint, error)
             self._abandon(checkpoint)
         return size_bytes
+
+    def _upload_update(self) -> bool:
+        """Store the source's update, if any. It yields to a new shard, and does not delay a commit."""
+        upload = partial(self._source.upload_update, lambda: not self.has_pending_shards())
+        if not self._uncommitted:
+            return upload()
+        with ThreadPoolExecutor(1, "update") as pool:
+            update = pool.submit(upload)
+            while wait([update], SHARD_POLL_SECONDS[1]).not_done:
+                with suppress(StoreError, DamagedCheckpointError):  # The next round reports it.
+                    self._commit_next()
+        return update.result()
 
     def _queue_commit(self, checkpoint: CheckpointId, origin: UploadContext) -> None:
         """Note that a shard is in the store. On slot 0, its checkpoint now waits for the other shards."""

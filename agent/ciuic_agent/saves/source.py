@@ -35,8 +35,8 @@ from ciuic_agent.checkpoints.source import (
 )
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.attempt import MAX_NAMED_FILES, UPDATE_SECONDS, Attempt, name_files
+from ciuic_agent.saves.backlog import UPDATE_BYTES, Backlog, choose_commit_bytes, follow_backlog, list_deferrable
 from ciuic_agent.saves.disk import Disk, find_state_dir
-from ciuic_agent.saves.patterns import find_container, is_within_any
 from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.requested.collector import Collector
 from ciuic_agent.saves.requested.requests import SaveRequester
@@ -53,14 +53,16 @@ from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.chunks import ChunkWriter
 from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher
-from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
-from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileChangedError, SaveKind
+from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileChangedError, LocalPart
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartHolder, ShardObject, Tiers, list_snapshots
 
 UPDATE_PAUSE_FACTOR = 10
-"""Updates take at most this part of the time."""
+"""Updates take at most this part of the time, not counting their transfers."""
+BACKLOG_SECONDS = 20.0
+"""A backlog that lasts longer is named."""
 REPEATED_CHANGES = 3
 OWN_SAVE = -1
 """The number of the upload of a save that the script has made itself."""
@@ -123,6 +125,7 @@ class ScriptSource(CheckpointSource):
         """The `_list_versions` of the last upload."""
         self._changed: list[list[str]] = []
         """The files that have changed during each of the last uploads."""
+        self._backlog: Backlog | None = None
         self._unstored: CheckpointPart | None = None
         self._uploaded: CheckpointPart | None = None
         self._uploaded_batches: tuple[BatchDigest, ...] = ()
@@ -344,6 +347,12 @@ class ScriptSource(CheckpointSource):
             )
             remedy = "Save less often or under new names, or give the volume room for a copy of the checkpoint."
             findings.append(Finding(cause, remedy))
+        if (backlog := self._backlog) is not None and time.monotonic() - backlog.since >= BACKLOG_SECONDS:
+            cause = (
+                f"A new pod would lack the newest files in {backlog.directory}, because the script writes them faster"
+                " than the store takes them. Saves are stored first."
+            )
+            findings.append(Finding(cause, "Write fewer files there, or add them to checkpoint.exclude."))
         newest = attempt.watcher.newest  # A newer checkpoint may still be on its way to the store.
         if unstored is not None and attempt.is_final and (newest is None or newest.checkpoint <= unstored.checkpoint):
             cause = (
@@ -431,10 +440,11 @@ class ScriptSource(CheckpointSource):
         if local is None or writer is None:
             return
         self._update_chunks = set()  # The checkpoint may take them over.
-        postponed = _list_postponed(local.part, is_urgent=self._get_ending() not in (None, Ending.SUCCEEDED))
         try:
-            stored = writer.upload(local, is_needed, postponed)
-            put_shard(stored.build_shard(local.slot))
+            stored = self._upload_oldest(writer, local, choose_commit_bytes(local.part), is_needed)
+            shard = stored.build_shard(local.slot)
+            # Retention must spare the beginning of a postponed file too.
+            put_shard(shard._replace(record=replace(shard.record, chunks=writer.list_chunks())))
         except FileChangedError as error:
             self._changed = [*self._changed, [str(error)]][-REPEATED_CHANGES:]
             raise SourceDamagedError(f"{error} changed before it was uploaded") from error
@@ -442,7 +452,7 @@ class ScriptSource(CheckpointSource):
             with self._disk.access():
                 self.staging.discard(checkpoint.__eq__)
             raise
-        self._changed = [*self._changed, sorted(set(writer.changed) - postponed)][-REPEATED_CHANGES:]
+        self._changed = [*self._changed, sorted(writer.changed)][-REPEATED_CHANGES:]
         self._stored_files = _list_versions(stored)
         self._unstored = None
         with self._disk.access():
@@ -450,6 +460,19 @@ class ScriptSource(CheckpointSource):
         self._uploaded = stored
         self._uploaded_batches = ()
         self._upload_next_batches()  # With a backlog of saves, no update would follow.
+
+    def _upload_oldest(
+        self, writer: ChunkWriter, local: LocalPart, budget_bytes: int, is_needed: Callable[[], bool]
+    ) -> CheckpointPart:
+        """Upload what a resume needs, and `budget_bytes` of the other files. A final update has all of them."""
+        attempt = self.last_started
+        reported = attempt.watcher.activity.written if attempt else ()
+        deferrable = [] if local.part.is_final else list_deferrable(local.part, reported)
+        stored = writer.upload(local, is_needed, deferrable, budget_bytes)
+        self._backlog = follow_backlog(self._backlog, local.part, writer.postponed, time.monotonic())
+        if attempt is not None and writer.postponed:
+            attempt.update_at = time.monotonic()
+        return stored
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         with self._disk.access():
@@ -471,12 +494,14 @@ class ScriptSource(CheckpointSource):
         update = final or attempt.update
         if update is None or self.staging.list_pending() or not is_needed():
             return False
-        started_at = time.monotonic()
+        started_at = time.thread_time()
         newest = attempt.watcher.newest
         is_current = newest is None or newest.token == update.token
         try:
             if final or (is_current and _list_versions(update) != self._stored_files):
                 self._store_update(attempt, update, lambda: attempt is self.last_started and is_needed())
+            elif is_current:
+                self._backlog = None
         except TransferCanceledError:
             return True
         except FileChangedError as error:  # The next checkpoint or update has the file, unless this one is the last.
@@ -488,8 +513,8 @@ class ScriptSource(CheckpointSource):
                 return True
         if final and attempt.final_update is final:
             attempt.final_update = None
-        pause_seconds = max(UPDATE_SECONDS, UPDATE_PAUSE_FACTOR * (time.monotonic() - started_at))
-        attempt.update_at = time.monotonic() + pause_seconds
+        pause_seconds = max(UPDATE_SECONDS, UPDATE_PAUSE_FACTOR * (time.thread_time() - started_at))
+        attempt.update_at = time.monotonic() + (0.0 if self._backlog else pause_seconds)
         attempt.update = None
         return True
 
@@ -501,7 +526,7 @@ class ScriptSource(CheckpointSource):
         if update.is_final:
             writer.forget(attempt.mapped)
             attempt.mapped = set()
-        stored = writer.upload(self.staging.view(update), is_needed)
+        stored = self._upload_oldest(writer, self.staging.view(update), UPDATE_BYTES, is_needed)
         self._repository.updates.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)
         self._stored_files = _list_versions(stored)
         used = stored.list_chunks().keys()
@@ -510,7 +535,7 @@ class ScriptSource(CheckpointSource):
         elif not update.is_final:
             self._repository.chunks.delete_chunks(self._update_chunks - used)
             self._update_chunks &= used
-        self._update_chunks |= used - before
+        self._update_chunks |= used - before.keys()
 
     def _upload_next_batches(self) -> None:
         """Store the digests of the batches that followed the last uploaded save, which may be known only after its
@@ -545,20 +570,3 @@ def _list_versions(part: CheckpointPart) -> tuple[object, ...]:
     """Return what must differ for an update to be worth its upload."""
     files = {name: (entry.version, entry.mode) for name, entry in part.script_files.items()}
     return part.token, files, part.directories, part.deleted_inputs
-
-
-def _list_postponed(part: CheckpointPart, *, is_urgent: bool) -> set[str]:
-    """Return the large files that must not delay the commit of a save. The next update stores them.
-
-    These are a framework's older saves whose upload was skipped. Before a pod may leave, they are also its results.
-    """
-    older = {name for name, save in part.saves.items() if save.kind is SaveKind.FRAMEWORK}
-    postponed = set()
-    for name, entry in part.files.items():
-        may_be_state = entry.role.is_needed or (entry.role.is_saved and not part.name)
-        may_wait = (
-            not may_be_state and not is_within_any(name, part.kept) and (is_urgent or find_container(name, older))
-        )
-        if may_wait and entry.version.size_bytes > BLOCK_BYTES:
-            postponed.add(name)
-    return postponed

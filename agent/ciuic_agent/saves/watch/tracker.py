@@ -504,7 +504,7 @@ class Tracker:
     # --- Versions of the directories ---
 
     def describe_files(
-        self, saved: Set[str], step: int, matches: Container[str]
+        self, saved: Set[str], step: int, matches: Container[str], observed_step: int | None = None
     ) -> tuple[dict[str, FileEntry], set[str]]:
         """Return the files of the checkpoint that a save makes, and those that have no finished version right now.
 
@@ -512,6 +512,9 @@ class Tracker:
         """
         entries = {path: _carry(entry) for path, entry in self._list_unfetched().items()}
         unfinished = set()
+        # The group never ends if the script writes a file in every step.
+        steps = (observed_step, *(self.files[path].earliest_step for path in saved & self.files.keys()))
+        first_step = min((item for item in steps if item is not None), default=NO_STEP)
         for path, file in self._list_unlocked().items():
             if path in saved:
                 entries[path] = replace(file.entry, role=FileRole.SAVE, step=step)
@@ -523,7 +526,7 @@ class Tracker:
                     entry = _carry(self.previous[path])
                     # As a part of a save, this stand-in would replace the database's later versions at a restart.
                     entries[path] = replace(entry, role=FileRole.OTHER) if file.is_database else entry
-            elif path in self._group and path in self._changed:
+            elif path in self._group and path in self._changed and file.changed_step >= first_step:
                 entries[path] = replace(file.entry, role=FileRole.AUXILIARY, step=step)
             else:
                 entries[path] = file.entry

@@ -901,14 +901,14 @@ def test_older_save_stays_older_when_the_copies_of_other_pods_leave_it(tmp_path:
 def test_newest_save_is_committed_before_the_skipped_ones_are_uploaded(tmp_path: Path) -> None:
     job = SavingJob(tmp_path)
     job.is_store_up = False
-    for step in (10, 20, 30):
+    for step in (10, 20, 30, 40):
         save_with_framework(job, step, BLOCK_BYTES + 1)
     job.is_store_up = True
     job.wait()
     job.wait()
-    assert job.read_stored().keys() == {"checkpoint-10/model", "checkpoint-30/model"}
+    assert job.read_stored().keys() == {"checkpoint-10/model", "checkpoint-20/model", "checkpoint-40/model"}
     job.update_mirror()
-    assert job.count_stored_bytes() == 3 * (BLOCK_BYTES + 1)
+    assert job.count_stored_bytes() == 4 * (BLOCK_BYTES + 1)
 
 
 # --- Changes by a person ---
