@@ -92,6 +92,9 @@ _CORE_DUMP_START = re.compile(rb"\x7fELF.(\x01.{10}\x04\0|\x02.{10}\0\x04)", re.
 """The type ET_CORE in either byte order."""
 _PICKLED_STRING = re.compile(rb"X(.)\0\0\0|\x8c(.)", re.DOTALL)
 """The opcodes BINUNICODE and SHORT_BINUNICODE, with the length of the string that follows."""
+_URL_PASSWORD = re.compile(rb'://(?<=[A-Za-z0-9]{2}://)[^\0- /:"]*:([^\0- /"]+)@[\w\[]')
+_NO_PASSWORD = re.compile(rb"\d{1,5}[,;?#'|&].*|\$\w+|[$%]?[{(<\[].*[})>\]]s?|%s|\*+|x+|\.+|password", re.IGNORECASE)
+"""A port with an email address behind it, a reference to a variable, or a placeholder."""
 
 
 def may_hold_credentials(path: Path) -> bool:
@@ -133,15 +136,24 @@ def is_text_or_pickle(start: bytes) -> bool:
 
 
 def is_private(name: str, start: bytes, secrets: Collection[bytes]) -> bool:
-    """Return whether the start of a file shows a core dump, one of the `secrets`, or a credential of a known format."""
+    """Return whether the start of a file shows a core dump, one of the `secrets`, or a credential of a known format.
+
+    A URL with a password counts only here, because a job needs the source files that have one.
+    """
     if is_core_dump(start) or any(secret in start for secret in secrets):
         return True
     if _PICKLE_START.match(start):
-        return bool(find_token(start) or find_token(_extract_pickled_strings(start)))
+        return bool(_has_url_password(start) or find_token(start) or find_token(_extract_pickled_strings(start)))
     text = _decode(start)
     if text is None:
         return False
-    return (text != start and any(secret in text for secret in secrets)) or bool(_search_forms(name, text, start))
+    if text != start and any(secret in text for secret in secrets):
+        return True
+    return _has_url_password(text) or bool(_search_forms(name, text, start))
+
+
+def _has_url_password(content: bytes) -> bool:
+    return any(not _NO_PASSWORD.fullmatch(match[1]) for match in _URL_PASSWORD.finditer(content))
 
 
 def _is_binary(start: bytes) -> bool:

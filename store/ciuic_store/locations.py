@@ -88,7 +88,10 @@ class Location:
 
     def read_start(self, name: str, size_bytes: int) -> bytes:
         """Return up to `size_bytes` of a file. They are not verified, because checksums cover whole blocks."""
-        span = range(min(size_bytes, self.part.files[name].version.size_bytes))
+        return self.read_span(name, range(min(size_bytes, self.part.files[name].version.size_bytes)))
+
+    def read_span(self, name: str, span: range) -> bytes:
+        """Return any bytes within a file, without verifying them."""
         return b"".join(self._download(self._locate(Block(name, span))))
 
     def _locate(self, block: Block) -> list[tuple[str, range]]:

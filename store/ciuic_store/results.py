@@ -7,7 +7,8 @@ archive/results.json         the names that a job may have written; it is writte
 The run's prefix may be a folder with other files, so only the objects that the record names are replaced or deleted.
 Earlier results are deleted only once the new ones are written, and never if there are none. Other people may read the
 prefix, so it gets no repository, no Python environment and no file with a credential. This is the only filter that
-looks into a script's files. The listing names all that is left out, here or by the pods.
+looks into a script's files. The listing names all that is left out, here or by the pods. It also
+has every name that is *withheld* for its content, count or size, which `result_inputs.py` gives to a later job.
 
 The files are copies. The chunks stay, so nothing is lost if publishing fails.
 """
@@ -32,17 +33,15 @@ from ciuic_store.omissions import Cause, Omissions
 from ciuic_store.parts import CheckpointPart, FileRole, SaveKind, SaveRecord, list_older_numbered_saves
 from ciuic_store.redaction import list_secrets
 from ciuic_store.repository import CheckpointRepository
-from ciuic_store.repository.layout import RESULTS_DIRECTORY, RESULTS_LISTING
+from ciuic_store.repository.layout import RESULTS_DIRECTORY, RESULTS_LISTING, RESULTS_RECORD
+from ciuic_store.result_inputs import MAX_INDEXED_FILES, resolve_link
 from ciuic_store.selection import ExportError
 from ciuic_store.versions import Version, VersionFile, merge_parts, open_newest_version
 
-RESULTS_RECORD = "archive/results.json"
 MAX_SAVE_BYTES = 20 * 1024**3
 """A larger save is mostly optimizer state, which is not worth the time of the job's GPUs and a second copy."""
 MAX_OBJECTS = 10_000
 """Each file costs a request, during which the job still has its GPUs."""
-MAX_INDEXED_FILES = 500_000
-"""The indexes of all pods must fit into the memory of one."""
 SMALL_FILE_BYTES = 1024**2
 """Such a file shares its chunk with others, so it is read and written instead of being copied."""
 SMALL_BATCH_FILES = 32
@@ -64,6 +63,12 @@ class Selection(NamedTuple):
     """The stored files that get no plain copy."""
     omitted_save_bytes: int = 0
     """The size of the newest save, or else of the best one, if it is too large to be published."""
+    withheld: tuple[str, ...] = ()
+    """The omitted files that a later job gets all the same."""
+
+    @property
+    def has_results(self) -> bool:
+        return bool(self.files or self.withheld)
 
 
 def read_results_record(store: Store, prefix: str) -> ResultsRecord:
@@ -87,24 +92,26 @@ def select_results(files: Sequence[VersionFile], taken: Collection[str] = ()) ->
 
     files = keep(files, _drop_tools(files), Cause.TOOL)
     files = keep(files, [f for f in files if not credential_files.has_credential_name(f.name)], Cause.CREDENTIAL)
-    selected, omitted_save_bytes = _select_saves(files, omitted)
+    selected, large, omitted_save_bytes = _select_saves(files, omitted)
+    selected += large
+    too_large = {file.name for file in large}
+    too_large |= {file.name for file in selected if file.link and resolve_link(file) in too_large}
 
     regular = {file.name: file for file in selected if not file.link}
     selected = list(regular.values()) + [
         target._replace(name=file.name)
         for file in selected
-        if file.link and (target := regular.get(_resolve_link(file)))
+        if file.link and (target := regular.get(resolve_link(file)))
     ]
     # A model and its configuration come before a directory with thousands of samples.
     neighbors = Counter(posixpath.dirname(file.name) for file in selected)
     selected.sort(key=lambda file: (neighbors[posixpath.dirname(file.name)], -file.size_bytes))
     free = [file for file in selected if file.name not in taken and file.name != RESULTS_LISTING]
     selected = keep(selected, [file for file in free if is_safe_name(file.name)], Cause.UNUSABLE_NAME)
-    return Selection(keep(selected, selected[:MAX_OBJECTS], Cause.OBJECT_LIMIT), omitted, omitted_save_bytes)
-
-
-def _resolve_link(file: VersionFile) -> str:
-    return posixpath.normpath(posixpath.join(posixpath.dirname(file.name), file.link))
+    copied = [file for file in selected if file.name not in too_large]
+    copied = keep(copied, copied[:MAX_OBJECTS], Cause.OBJECT_LIMIT)
+    withheld = {file.name for file in selected} - {file.name for file in copied}
+    return Selection(copied, omitted, omitted_save_bytes, tuple(withheld))
 
 
 def _drop_tools(files: Sequence[VersionFile]) -> list[VersionFile]:
@@ -116,8 +123,10 @@ def _drop_tools(files: Sequence[VersionFile]) -> list[VersionFile]:
     return [file for file in files if ".git" not in file.name.split("/") and not _find_above(file.name, environments)]
 
 
-def _select_saves(files: Sequence[VersionFile], omitted: Omissions) -> tuple[list[VersionFile], int]:
-    """Return the files that belong to no declared save, to the newest one or to the best ones, and the omitted bytes.
+def _select_saves(files: Sequence[VersionFile], omitted: Omissions) -> tuple[list[VersionFile], list[VersionFile], int]:
+    """Return the files that belong to no declared save, to the newest one or to the best ones.
+
+    Those of a save that is too large to be copied are returned apart, and with its size.
 
     A save may be the best one if its framework says so, if a link leads to it, or if it is the last one of its name,
     as `best.pt` is.
@@ -125,7 +134,7 @@ def _select_saves(files: Sequence[VersionFile], omitted: Omissions) -> tuple[lis
     parts = {file.location: file.location.part for file in files}
     declared = {location: _list_declared(part) for location, part in parts.items()}
     older = {location: list_older_numbered_saves(saves, 1) for location, saves in declared.items()}
-    targets = {_resolve_link(file) for file in files if file.link}
+    targets = {resolve_link(file) for file in files if file.link}
     selected = []
     newest = []
     others: dict[str, list[VersionFile]] = {}
@@ -143,6 +152,7 @@ def _select_saves(files: Sequence[VersionFile], omitted: Omissions) -> tuple[lis
                 best.add(save)
 
     omitted.add(Cause.OLDER_SAVE, *(file.name for save in sorted(others.keys() - best) for file in others[save]))
+    large = []
     omitted_bytes = 0
     for group in (newest, [file for save in best for file in others[save]]):
         size_bytes = sum(file.size_bytes for file in group)
@@ -150,8 +160,9 @@ def _select_saves(files: Sequence[VersionFile], omitted: Omissions) -> tuple[lis
             selected += group
         else:
             omitted.add(Cause.LARGE_SAVE, *(file.name for file in group))
+            large += group
             omitted_bytes = omitted_bytes or size_bytes
-    return selected, omitted_bytes
+    return selected, large, omitted_bytes
 
 
 def _list_declared(part: CheckpointPart) -> dict[str, SaveRecord]:
@@ -201,7 +212,7 @@ class Publisher:
         earlier = present.intersection(record.names)
         files = merge_parts(version)
         selection = self._drop_credentials(select_results(files, taken=present - earlier))
-        if not selection.files:
+        if not selection.has_results:
             return selection
 
         names = {file.name for file in selection.files}
@@ -223,6 +234,7 @@ class Publisher:
             "omittedFiles": omitted.count_unexpected(),
             "omittedSaveBytes": selection.omitted_save_bytes,
             "omitted": omitted.list_all(),
+            "withheld": sorted(selection.withheld),
         }
         if outdated:
             run_concurrently(self._delete, outdated - blocking)
@@ -242,7 +254,8 @@ class Publisher:
         found = run_concurrently(find, [*large, *_group_small_files(selection.files)])
         refused = {name for names in found for name in names}
         selection.omitted.add(Cause.CREDENTIAL, *sorted(refused))
-        return selection._replace(files=[file for file in selection.files if file.name not in refused])
+        files = [file for file in selection.files if file.name not in refused]
+        return selection._replace(files=files, withheld=(*selection.withheld, *refused))
 
     def _find_credentials(self, secrets: Sequence[bytes], files: Sequence[VersionFile]) -> list[str]:
         first = files[0]

@@ -31,9 +31,9 @@ from ciuic_store.backends.base import (
 )
 from ciuic_store.backends.directory import DirectoryStore
 from ciuic_store.backends.factory import open_store
-from ciuic_store.backends.s3 import S3Store
 from ciuic_store.backends.transfers import FEW_THREADS
 from ciuic_store.redaction import redact
+from ciuic_store.result_inputs import IncompleteResultsError, InputStore, check_mounted_results
 from ciuic_trainer.errors import ConfigurationError
 
 S3_SCHEME = "s3://"
@@ -126,7 +126,7 @@ class RemoteFolder:
         def read() -> bytes:
             try:
                 return self.store.get(self.prefix + name)[0]
-            except StoreAuthenticationError:
+            except (StoreAuthenticationError, IncompleteResultsError):
                 raise
             except (ObjectNotFoundError, StoreRejectedError):
                 return b""  # Without permission to list the bucket, S3 returns 403 for a missing object.
@@ -192,6 +192,14 @@ def open_folder(path: str, env: RankEnv, field: str) -> Folder:
     return LocalFolder(Path(path))
 
 
+def require_local_results(path: str, is_needed: Callable[[str], bool]) -> None:
+    """Raise ConfigurationError if a path is in the results of a job, and these lack a file that `is_needed`."""
+    try:
+        check_mounted_results(path, is_needed)
+    except IncompleteResultsError as error:
+        raise ConfigurationError(f"{error}; download that job's files, and name their directory") from error
+
+
 def find_run_directory(env: RankEnv) -> Path | None:
     """Return the directory of the job's run, if its store is on a file system."""
     run = msgspec.json.decode(env.store, type=StoreConfig) if env.store is not None else None
@@ -212,4 +220,4 @@ def _connect(run: StoreConfig, bucket: str | None) -> Store:
     config = msgspec.structs.replace(run, concurrency=FEW_THREADS)
     if bucket is None:
         return open_store(config)
-    return S3Store(msgspec.structs.replace(config, bucket=bucket), "path in training")
+    return InputStore(msgspec.structs.replace(config, bucket=bucket), "path in training")

@@ -2,7 +2,7 @@
 
 A dataset in a bucket is treated like an uploaded one, with its listing as the manifest. The first pod records that
 listing in the run, so all pods of a job get the same files: later objects are ignored, and a changed object is an
-error.
+error. The results of another job include the files that have no plain copy.
 
 The number of finished chunks is kept on a volume of the pod. A download therefore continues after an error or a
 container restart, and a finished one costs no request. Files are written in place, because no command runs before all
@@ -36,9 +36,9 @@ from ciuic_store.backends.base import (
     call_with_retries,
 )
 from ciuic_store.backends.factory import open_store
-from ciuic_store.backends.s3 import S3Store
 from ciuic_store.datasets import Chunk, File, Manifest, get_chunk_key, get_manifest_key, list_bucket_objects
 from ciuic_store.local_files import is_plain_path
+from ciuic_store.result_inputs import IncompleteResultsError, InputStore
 
 FIELD = "spec.datasets"
 ANNOUNCE_SECONDS = 5.0
@@ -47,6 +47,9 @@ MAX_PENDING_BYTES = 128 * 1024**2
 COMPLETE = "complete"
 UPLOAD_AGAIN = "Repeat the command that has uploaded the data. It uploads what is missing."
 RESTORE_OBJECT = "Restore the object, or start a new job."
+COMPLETE_RESULTS = (
+    f"Run the job that writes them again. If this job does not need those files, name a directory below in {FIELD}."
+)
 MORE_SPACE = (
     "Request enough ephemeral-storage in spec.resources, so that the pod gets a node with room, or keep the data on a"
     " volume that podTemplate mounts."
@@ -92,7 +95,7 @@ class _InBucket:
         self._uri = dataset.source
         bucket, _, self._key = dataset.source.removeprefix("s3://").partition("/")
         self._bucket = replace(config.store, bucket=bucket, directory=None)
-        self.store = S3Store(self._bucket, FIELD)
+        self.store = InputStore(self._bucket, FIELD)
         self._record = get_code_key(self._run.prefix, _hash(f"{config.job_uid} {dataset.source}"), "listing.json")
         self._objects: list[ObjectInfo] = []
 
@@ -109,7 +112,7 @@ class _InBucket:
             for offset in range(0, entry.size_bytes, PART_BYTES)
         ]
         largest_bytes = max((chunk.size_bytes for chunk in chunks), default=1)
-        self.store = S3Store(_limit_concurrency(self._bucket, largest_bytes), FIELD)
+        self.store = InputStore(_limit_concurrency(self._bucket, largest_bytes), FIELD)
         return Manifest(files, chunks, is_file)
 
     def _pin_listing(self, run: Store) -> bytes:
@@ -165,6 +168,9 @@ def fetch_datasets(config: AgentConfig, announce: Callable[[str, str | None], No
         except PreparationError as error:
             cause = error.cause
             remedy = error.remedy
+        except IncompleteResultsError as error:
+            cause = f"{subject} is incomplete: {error}."
+            remedy = COMPLETE_RESULTS
         except (ObjectNotFoundError, msgspec.DecodeError) as error:
             cause = f"{subject} is incomplete: {error}."
             remedy = remedy_if_missing

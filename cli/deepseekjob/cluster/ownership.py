@@ -13,8 +13,8 @@ from ciuic_api.training.spec import EXPORT_DIRECTORY, EXPORT_PROVENANCE
 from ciuic_api.wire.messages import Owner
 from ciuic_store.backends.base import ObjectInfo
 from ciuic_store.claims import Claim
-from ciuic_store.repository.layout import RESULTS_DIRECTORY, RESULTS_LISTING
-from ciuic_store.results import RESULTS_RECORD, ResultsRecord
+from ciuic_store.repository.layout import RESULTS_DIRECTORY, RESULTS_LISTING, RESULTS_RECORD
+from ciuic_store.results import ResultsRecord
 from ciuic_store.run_archive import RunSummary
 
 from .results import LAST_EXPORT_FILES

@@ -29,6 +29,7 @@ from dataclasses import dataclass
 
 RESULTS_DIRECTORY = "results"
 RESULTS_LISTING = ".ciuic-results.json"
+RESULTS_RECORD = "archive/results.json"
 
 
 @dataclass(frozen=True)

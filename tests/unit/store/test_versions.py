@@ -272,8 +272,11 @@ def test_results_have_no_core_dump_and_no_pickle_or_text_with_a_secret(
         return b"\x7fELF\x02\x01" + bytes(10) + kind + bytes(weight_bytes)
 
     private = serialize("token", f"hf_{string.ascii_letters[:34]}") | serialize("value", "a-key-of-this-pod")
+    private |= serialize("url", "postgresql://app:Made4Up9@db:5432/runs") | serialize("no-user", "redis://:word@cache")
     private["any-name"] = build_elf(b"\x04\0")
     safe = serialize("short", "123456") | {"kernel.so": build_elf(b"\x03\0")}
+    for number, url in enumerate(("s://app:${KEY}@db", "s://app:***@db", "://host:80,a@b.org", "://git@host:22/a")):
+        safe |= serialize(f"plain-{number}", f"http{url}")
     store_update(run, private | safe)
     publish(tmp_path)
     assert read_results(tmp_path) == safe

@@ -11,7 +11,7 @@ from ciuic.ipc.rank_env import RankEnv
 from ciuic_api.data_files import DATA_SUFFIXES, WILDCARD, choose_directory_files, is_data_file, list_data_files
 from ciuic_api.decoding import OnNote
 from ciuic_trainer.errors import ConfigurationError, MissingInputError
-from ciuic_trainer.storage import S3_SCHEME, ObjectRange, RemoteFolder, open_remote_folder
+from ciuic_trainer.storage import S3_SCHEME, ObjectRange, RemoteFolder, open_remote_folder, require_local_results
 
 REMOTE_BLOCK_BYTES = 16 * 1024**2
 
@@ -28,6 +28,7 @@ class RawFile(NamedTuple):
 
 def find_local_files(path: str, on_note: OnNote = lambda note: None) -> list[RawFile]:
     """List a file, the data files below a directory, or the files that match a pattern. Raises ConfigurationError."""
+    require_local_results(WILDCARD.split(path)[0], partial(_is_selected, path.rstrip("/")))
     try:
         stats = {name: Path(name).stat() for name in list_data_files(path, on_note)}
     except OSError as error:
@@ -50,14 +51,18 @@ def find_remote_files(url: str, env: RankEnv, on_note: OnNote = lambda note: Non
     found = []
     for entry in bucket.list_objects(WILDCARD.split(pattern)[0]):
         name = f"{bucket.url}/{entry.key}"
-        matches = name == url or (fnmatchcase(name, url) and ("**" in url or name.count("/") == url.count("/")))
-        if matches or (name.startswith(f"{url}/") and is_data_file(name.removeprefix(f"{url}/"))):
+        if _is_selected(url, name):
             opener = partial(_open_remote, bucket, entry.key, entry.size_bytes)
             found.append(RawFile(name, entry.size_bytes, entry.etag, opener))
     if any(file.name.startswith(f"{url}/") for file in found):  # A directory's name can look like a pattern.
         kept = set(choose_directory_files(url, [file.name for file in found], on_note))
         found = [file for file in found if file.name in kept]
     return _require_files(url, found)
+
+
+def _is_selected(path: str, name: str) -> bool:
+    matches = name == path or (fnmatchcase(name, path) and ("**" in path or name.count("/") == path.count("/")))
+    return matches or (name.startswith(f"{path}/") and is_data_file(name.removeprefix(f"{path}/")))
 
 
 def _require_files(path: str, files: list[RawFile]) -> list[RawFile]:

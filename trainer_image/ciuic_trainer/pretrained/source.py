@@ -3,6 +3,7 @@
 The model's configuration then fills in `training.model`, which allows the checks that need the architecture.
 """
 
+import os
 import tempfile
 from collections.abc import Callable, Container
 from copy import deepcopy
@@ -42,9 +43,9 @@ from ciuic_trainer.model.weight_files import (
 )
 from ciuic_trainer.pretrained import hub
 from ciuic_trainer.pretrained.adapter import Adapter, read_adapter
-from ciuic_trainer.pretrained.model_files import compute_revision, copy_model_files
+from ciuic_trainer.pretrained.model_files import compute_revision, copy_model_files, is_model_file
 from ciuic_trainer.pretrained.shared_download import open_hub_weights
-from ciuic_trainer.storage import S3_SCHEME, LocalFolder, RemoteFolder, open_remote_folder
+from ciuic_trainer.storage import S3_SCHEME, LocalFolder, RemoteFolder, open_remote_folder, require_local_results
 
 
 @dataclass(frozen=True)
@@ -155,7 +156,7 @@ class ModelReader:
                 (directory / ADAPTER_CONFIG).write_bytes(folder.read([ADAPTER_CONFIG])[0])
             open_files = partial(RemoteWeightFiles, folder)
         else:
-            directory = Path(name)
+            directory = _open_local(name, has_weights=True)
             is_adapter = _is_adapter(LocalFolder(directory).list_files())
             open_files = partial(LocalWeightFiles, name, directory)
         config_file = directory / (ADAPTER_CONFIG if is_adapter else CONFIG)
@@ -188,6 +189,18 @@ class RankModelReader(ModelReader):
         return open_hub_weights(model_id, directory, names, self._env)
 
 
+def _open_local(name: str, *, has_weights: bool) -> Path:
+    """Return a model's directory, unless it is in the results of a job and these lack one of its files."""
+
+    def is_needed(path: str) -> bool:
+        file = os.path.relpath(path, name)
+        is_weight_file = file == ADAPTER_CONFIG or (file.endswith(".safetensors") and "/" not in file)
+        return is_model_file(file) or (has_weights and is_weight_file)
+
+    require_local_results(name, is_needed)
+    return Path(name)
+
+
 def _is_adapter(files: Container[str]) -> bool:
     """Some trainers save a config.json beside an adapter, or leave the adapter's configuration in a merged model."""
     return ADAPTER_CONFIG in files and INDEX not in files and SINGLE_FILE not in files
@@ -199,7 +212,7 @@ def open_tokenizer(name: str, env: RankEnv) -> Path:
     if name.startswith(S3_SCHEME):
         return copy_model_files(open_remote_folder(name, env, field), env.attempt_dir / f"tokenizer-{env.rank}")
     if not hub.is_model_id(name):
-        return Path(name)
+        return _open_local(name, has_weights=False)
     return hub.download_model_files(name, None, progress.heartbeat, field)
 
 

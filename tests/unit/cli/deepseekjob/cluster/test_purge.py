@@ -12,8 +12,7 @@ from ciuic_api.wire.messages import Owner
 from ciuic_cli.commands.delete import _print_plan
 from ciuic_store.backends.factory import open_store
 from ciuic_store.claims import ClaimLog
-from ciuic_store.repository.layout import RESULTS_LISTING
-from ciuic_store.results import RESULTS_RECORD
+from ciuic_store.repository.layout import RESULTS_LISTING, RESULTS_RECORD
 from ciuic_store.run_archive import RunArchive, RunSummary
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.cluster.purge import plan_purge, purge_run
