@@ -394,8 +394,8 @@ class Reason(enum.StrEnum):
         "EarlierJobBlocked",
         Severity.CRITICAL,
         Text(
-            "The job whose results this one reads has failed, has no results, or waits for this one.",
-            "本任务要读取另一个任务的结果，但该任务已失败、没有结果，或正在等待本任务。",
+            "The job whose results this one reads has failed, was deleted, has no results, or waits for this one.",
+            "本任务要读取另一个任务的结果，但该任务已失败、已被删除、没有结果，或正在等待本任务。",
         ),
         remedy=Text("Correct that job. This one starts after it.", "请修正该任务。它完成后，本任务会自动开始。"),
         command="kubectl {n} get dsj",

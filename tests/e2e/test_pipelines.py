@@ -54,7 +54,8 @@ def test_second_stage_reads_the_new_model_in_either_order(
             kubectl("apply", "-n", namespace, "-f", "-", stdin=yaml.safe_dump_all(stages[::order]))
             first.wait_state("Running")
             assert f"job {first.name}" in second.wait_reason("WaitingForJob")["message"] and not second.pods()
-            second.wait_state("Complete")
+            (record,) = second.wait_state("Complete")["earlierJobs"]
+            assert (record["name"], record["outcome"]) == (first.name, "Succeeded")
             ((step, loss),) = re.findall(r"evaluated (\S+) (\S+)", second.log())
             assert int(step) == steps
             losses.append(loss)

@@ -31,7 +31,7 @@ from .preflight import PreflightStatus
 from .problems import MESSAGE_MAX, JobWarning, Problem
 from .resume import MAX_QUARANTINED, RestartPreview, ResumeResult, ResumeStatus, Start
 from .saves import SaveRequest, SaveStatus
-from .waits import Stop, Wait
+from .waits import MAX_AWAITED_JOBS, AwaitedJob, Stop, Wait
 
 MAX_LINEAGE_LINKS = 16
 RECENT_FAILURES = 8
@@ -630,6 +630,8 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     problem: Problem | None = None
     """The problem that `reason` names. Absent while the job starts, trains or stops normally."""
     wait: Wait | None = None
+    earlier_jobs: Annotated[tuple[AwaitedJob, ...], Truncated(MAX_AWAITED_JOBS), OMIT_IF_EMPTY] = ()
+    """The jobs whose results this one reads. It does not start while one of them is Pending."""
     attempt: int = 0
     """The number of the current attempt. It increases each time the ranks are restarted or resumed."""
     launch_mode: LaunchMode | None = None

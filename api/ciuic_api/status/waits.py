@@ -1,10 +1,15 @@
 """The parts of a job's status that say what it is waiting for, and why its ranks or pods are being stopped."""
 
 import enum
+from typing import Annotated
 
-from ciuic_api.schema import Schema
+from ciuic_api.schema import Schema, Truncated
 
 from .problems import Problem
+
+MAX_AWAITED_JOBS = 80
+"""A spec has fewer inputs than this."""
+MAX_ADDRESS_CHARACTERS = 2048
 
 
 class Escalation(enum.Enum):
@@ -71,6 +76,27 @@ class Wait(Schema):
     deadline: str | None = None
     """When the operator escalates the wait and sends an alert, in RFC 3339 format. Absent for Queue, Job, NewJob
     and Resumption."""
+
+
+class AwaitedOutcome(enum.StrEnum):
+    PENDING = "Pending"
+    SUCCEEDED = "Succeeded"
+    SKIPPED = "Skipped"
+
+
+class AwaitedJob(Schema):
+    """A job whose results this one reads. The entry stays if that job is deleted or expires."""
+
+    name: Annotated[str, Truncated(253)]
+    """The name of that job."""
+    uid: Annotated[str, Truncated(64)]
+    """Its UID."""
+    created_at: str
+    """When it was created, in RFC 3339 format. A success before that time does not end the wait."""
+    address: Annotated[str, Truncated(MAX_ADDRESS_CHARACTERS)]
+    """The directory of its results."""
+    outcome: AwaitedOutcome
+    """Pending until it has completed with results. Skipped if a user has ended the wait with `restart`."""
 
 
 class StopCause(enum.StrEnum):

@@ -173,7 +173,7 @@ def restart_job(
     """Save a checkpoint and restart all ranks in their pods, or retry a failed job.
 
     Ranks that hang are not asked to save. This does not count toward the restart limit and also works without the
-    watchdog.
+    watchdog. A job that waits for another job's results starts without them.
     """
     cluster = cluster_options.connect()
     body = cluster.get_job(name)
@@ -191,6 +191,13 @@ def restart_job(
         cluster.restart(body, RestartOptions(is_new_run=True))
         kept = " The old checkpoints are kept in the store." if job.capabilities.has_store else ""
         out.print(f"Starting {name} from step 0.{kept}")
+        print_watch_hint(cluster, name)
+        return
+    if job.reason in (Reason.WAITING_FOR_JOB, Reason.EARLIER_JOB_BLOCKED):
+        if force or rehearse or from_step is not None:
+            raise ClientError(f"{name} waits for another job and has no ranks; to end the wait, use no option")
+        cluster.restart(body, RestartOptions())
+        out.print(f"Ending the wait of {name}. It reads what is at its inputs now, which can be from an earlier run.")
         print_watch_hint(cluster, name)
         return
     is_retry = (job.state == State.FAILED or job.retry_time is not None) and not is_suspended(body)
@@ -225,8 +232,6 @@ def _check_restartable(cluster: Cluster, job: JobSummary, *, needs_ranks: bool) 
         raise ClientError(f"{name} has finished ({job.state}); there is nothing to restart")
     if job.reason in (Reason.QUEUED, Reason.REQUEUING):
         raise ClientError(f"{name} is waiting for its scheduler ({job.reason}); its ranks start when it is admitted")
-    if job.reason in (Reason.WAITING_FOR_JOB, Reason.EARLIER_JOB_BLOCKED):
-        raise ClientError(f"{name} has not started, because it waits for another job; see its status")
     if job.reason == Reason.UPDATING:
         raise ClientError(f"{name} is being updated, which restarts its ranks")
     if job.state in (State.SUSPENDING, State.SUSPENDED, State.FAILED):

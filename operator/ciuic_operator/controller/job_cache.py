@@ -30,11 +30,11 @@ from ciuic_api.status.job import State, flatten_fields
 from ciuic_operator.connections.errors import KubeError, NotFound
 from ciuic_operator.connections.kube.client import ALL_NAMESPACES, JobKey
 from ciuic_operator.connections.kube.objects import PodRecord
-from ciuic_operator.model.addresses import Producer
 from ciuic_operator.model.finished_job import FinishedJob
 from ciuic_operator.model.world import Job
 
 from .parse_job import ParsedJob, Refusal, SpecSource, parse
+from .producers import ProducerIndex
 from .run_grants import locate_run
 
 log = logging.getLogger(__name__)
@@ -64,6 +64,7 @@ class JobCache:
         self._clock = clock
         self._by_uid: dict[str, ParsedJob] = {}
         self.finished: dict[str, FinishedJob] = {}
+        self.producers = ProducerIndex()
         self._by_name: dict[tuple[str, str], str] = {}
         self._refusals: dict[str, Refusal] = {}
         self._watched_versions: dict[str, int] = {}
@@ -105,11 +106,6 @@ class JobCache:
         """Return the jobs that have not been retired."""
         return [parsed.job for parsed in self._by_uid.values()]
 
-    def list_producers(self, namespace: str) -> tuple[Producer, ...]:
-        """Return the jobs of a namespace that leave results, including the retired ones."""
-        jobs: list[Job | FinishedJob] = [*self.list_jobs(), *self.finished.values()]
-        return tuple(job.producer for job in jobs if job.namespace == namespace and job.producer is not None)
-
     def record_watched(self, uid: str, version: int) -> None:
         """Record that kopf's watch has delivered this resourceVersion of a job."""
         self._watched_versions[uid] = max(version, self._watched_versions.get(uid, 0))
@@ -127,12 +123,20 @@ class JobCache:
             return False
         parsed = self._parse(body, _find_accepted_spec(cached, body))
         self.finished.pop(parsed.job.uid, None)
-        self._by_uid[parsed.job.uid] = parsed
+        self._store(parsed)
         name = parsed.job.namespace, parsed.job.name
         # A late event for a deleted job must not take the name from the job that replaced it.
         if self.get_version(self._by_name.get(name, "")) <= int(parsed.version):
             self._by_name[name] = parsed.job.uid
         return True
+
+    def _store(self, parsed: ParsedJob) -> None:
+        job = parsed.job
+        self._by_uid[job.uid] = parsed
+        try:
+            self.producers.update(job)
+        except Exception:  # The job must still get its passes, which report the error in its status.
+            log.exception("%s/%s: cannot find the addresses of the job", job.namespace, job.name)
 
     def get_version(self, uid: str) -> int:
         """Return the resourceVersion of a cached or finished job, or 0 if it is unknown."""
@@ -151,19 +155,18 @@ class JobCache:
             state=State(job.status.state or State.COMPLETE),
             reason=job.status.reason or "",
             run=locate_run(job) if job.status.attempt > 0 else None,
-            producer=job.producer,
         )
 
     def restore(self, uid: str, body: Mapping[str, Any], accepted: AcceptedSpec) -> None:
         """Parse a cached job again with its last accepted spec, unless `body` is older or belongs to another job."""
         if self._is_current(uid, body):
-            self._by_uid[uid] = self._parse(body, SpecSource.from_record(accepted))
+            self._store(self._parse(body, SpecSource.from_record(accepted)))
 
     def refuse(self, uid: str, body: Mapping[str, Any], refusal: Refusal) -> None:
         """Parse a cached job again as one whose edit is invalid, unless `body` is older or belongs to another job."""
         if self._is_current(uid, body):
             self._refusals[uid] = refusal
-            self._by_uid[uid] = self._parse(body, _find_accepted_spec(self._by_uid[uid], body))
+            self._store(self._parse(body, _find_accepted_spec(self._by_uid[uid], body)))
 
     def _is_current(self, uid: str, body: Mapping[str, Any]) -> bool:
         meta = body["metadata"]
@@ -187,6 +190,7 @@ class JobCache:
     def remove(self, uid: str) -> None:
         job = self.find_job(uid) or self.finished.pop(uid, None)
         self._by_uid.pop(uid, None)
+        self.producers.remove(uid)
         self._refusals.pop(uid, None)
         self._watched_versions.pop(uid, None)
         self._missed_changes.pop(uid, None)

@@ -194,7 +194,7 @@ class Observer:
             foreign_pods=await self._find_foreign_pods(job, world.now),
         )
         if job.awaited_addresses:
-            world = replace(world, producers=self.jobs.list_producers(job.namespace))
+            world = replace(world, producers=self.jobs.producers.list_producers(job))
         world = await self._add_startup_event(world)
         if holder := self._run_grants.request(world):
             world = replace(world, run_holder=holder)

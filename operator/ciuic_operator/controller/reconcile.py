@@ -26,6 +26,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 from ciuic_api.aio.logs import OnceLogger
@@ -163,6 +164,7 @@ class Reconciler:
         self._loops: dict[str, _Loop] = {}
         self._turns = TurnQueue()
         self._stopping = False
+        self.jobs.producers.wake = partial(self.wake, urgent=False)
 
     # ---- notifications
 

@@ -8,6 +8,7 @@ different places. Endpoints are not compared, because one store can have several
 import posixpath
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import accumulate
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -15,9 +16,11 @@ from ciuic_api.spec.checkpoint import PVC_SCHEME
 from ciuic_api.spec.job import JobSpec
 from ciuic_api.spec.pod.validation import find_trainer_container
 from ciuic_api.status.job import State
+from ciuic_api.status.waits import MAX_ADDRESS_CHARACTERS
 from ciuic_api.training.spec import EXPORT_DIRECTORY
 
 RESULTS_DIRECTORY = "results"
+OUTPUT_DIRECTORIES = (RESULTS_DIRECTORY, EXPORT_DIRECTORY)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +36,30 @@ class Producer:
     state: State | None
     deleting: bool
     has_published: bool
+    completed_at: datetime | None
+    is_blocked: bool
+    """Whether the job waits in vain for another one. A change wakes its readers, which may be in the same cycle."""
+
+    @property
+    def has_succeeded(self) -> bool:
+        return self.state is State.COMPLETE and self.has_published
+
+    @property
+    def precedence(self) -> tuple[datetime, bool, str]:
+        """The newest job at an address counts. Times are in seconds, so of two equally new ones, the unfinished."""
+        return self.created_at, not self.has_succeeded or self.deleting, self.name
+
+
+def list_result_addresses(address: str) -> list[str]:
+    """Return where a job has its results if it writes this input: above it, or in it if it is that job's run."""
+    parents = accumulate(f"{part}/" for part in address.split("/")[:-1])
+    return [*parents, *(f"{address}{directory}/" for directory in OUTPUT_DIRECTORIES)]
+
+
+def find_run_address(address: str) -> str | None:
+    """Return the run that has its results or its export at this address."""
+    run, _, directory = address.removesuffix("/").rpartition("/")
+    return f"{run}/" if directory in OUTPUT_DIRECTORIES else None
 
 
 def locate_results(spec: JobSpec, default_run: str) -> str | None:
@@ -63,7 +90,7 @@ def normalize(location: str, pod_template: dict[str, Any]) -> str | None:
     if not location.startswith(("s3://", PVC_SCHEME)):
         return None
     scheme, _, path = location.partition("://")
-    return f"{scheme}://{posixpath.normpath(path)}/"
+    return f"{scheme}://{posixpath.normpath(path)}"[: MAX_ADDRESS_CHARACTERS - 1] + "/"
 
 
 def _find_in_claim(path: PurePosixPath, pod_template: dict[str, Any]) -> str | None:

@@ -4,8 +4,6 @@ from dataclasses import dataclass
 
 from ciuic_api.status.job import State
 
-from .addresses import Producer
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FinishedJob:
@@ -17,4 +15,3 @@ class FinishedJob:
     reason: str
     run: tuple[str, str, str] | None
     """The location of the checkpoint run that the job holds until it is deleted."""
-    producer: Producer | None = None

@@ -217,6 +217,10 @@ class Job:
             state=self.status.state,
             deleting=self.deleting,
             has_published=self.status.results_uri is not None,
+            completed_at=datetime.fromisoformat(completed_at)
+            if (completed_at := self.status.completion_time)
+            else None,
+            is_blocked=self.status.reason == Reason.EARLIER_JOB_BLOCKED,
         )
 
     @property
@@ -520,7 +524,7 @@ class World:
     run_holder: str | None = None
     """The name of another job in the namespace that was granted the checkpoint run before this job could claim it."""
     producers: tuple[Producer, ...] | None = None
-    """The jobs of the namespace that leave results. They are listed only for a new job that could read some."""
+    """The jobs whose results a new job reads, and some of those for which they wait. None for any other job."""
     foreign_pods: tuple[str, ...] = ()
     """These pods have another owner but conflict with this job, usually because a deleted job had the same name."""
     free_nodes: Mapping[str, Node] = field(default_factory=dict)

@@ -205,7 +205,8 @@ def plan(world: World) -> Plan:
     The controller calls this in every pass, which follows a change of the job, of a pod or of a report, or the
     `recheck_after` of the last plan. A recovery therefore takes several passes, each of which makes one decision.
     """
-    observed = world.with_status(progress.aggregate_reports(world))
+    observed = world.with_status(earlier_jobs.track_earlier_jobs(world))  # The next step handles a restart request.
+    observed = observed.with_status(progress.aggregate_reports(observed))
     observed = observed.with_status(last_upload.record_finished_slots(observed))
     observed = observed.with_status(last_upload.track_uploads(observed))
     observed = observed.with_status(divergence.track_nan_weights(observed))

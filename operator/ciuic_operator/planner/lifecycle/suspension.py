@@ -63,6 +63,7 @@ KEPT_FIELDS = (
     "revision",
     "saved_generation",
     "handled_restart_request",
+    "earlier_jobs",
 )
 """These fields of the status describe the job and not its run, so they are kept when it starts over."""
 

@@ -280,6 +280,13 @@ def test_restart_requires_started_ranks(monkeypatch: pytest.MonkeyPatch, status:
     assert result.exit_code == 1 and str(result.exception) == message
 
 
+def test_restart_ends_the_wait_for_another_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    waiting = responses("running", state="Pending", reason="EarlierJobBlocked", ranksStarted=False)
+    api = FakeApi(waiting | {f"PATCH {TINY}": (200, {})})
+    assert "from an earlier run" in " ".join(run(monkeypatch, api, "restart", "tiny").stdout.split())
+    assert list(api.requests[-1][2]["body"]["metadata"]["annotations"]) == ["ciuic.io/restarted-at"]
+
+
 def test_restart_ends_a_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     waiting = responses(
         "running", state="Restarting", reason="BackOff", ranksStarted=False, nextStartTime="2026-11-30T12:00:00Z"

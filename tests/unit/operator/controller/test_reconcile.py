@@ -376,3 +376,12 @@ async def test_retired_job_is_read_again_when_it_is_woken_or_expires(harness: Ha
     await eventually("it is read again", lambda: harness.reloaded == ["u"])
     harness.reconciler.on_job_updated(body)
     await harness.expect_passes(2)
+
+
+async def test_change_of_a_job_triggers_the_job_that_reads_its_results(harness: Harness) -> None:
+    checkpoint = {"path": "s3://bucket/runs"}
+    datasets = [{"source": "s3://bucket/runs/team/first/results", "path": "/data/"}]
+    harness.reconciler.on_job_updated(job_body("u", 5, checkpoint=checkpoint, datasets=datasets))
+    await harness.expect_passes(1)
+    harness.jobs.update(job_body("first", 6, "first", checkpoint=checkpoint))
+    await harness.expect_passes(2)

@@ -1,5 +1,6 @@
 """Planner test cases for a job that reads the results of another one."""
 
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -7,7 +8,9 @@ from ciuic_api.reasons import Reason
 from ciuic_api.schedulers.adapter import GroupOperation
 from ciuic_api.schedulers.kueue import KUEUE
 from ciuic_api.status.job import JobStatus
+from ciuic_api.status.waits import AwaitedOutcome
 from ciuic_operator import planner
+from ciuic_operator.controller.producers import ProducerIndex
 from ciuic_operator.model.plan import CreatePod, DeletePod, Plan
 from ciuic_operator.model.status import timestamp
 from ciuic_operator.model.world import Job, SchedulerState, World
@@ -30,8 +33,10 @@ def script(
 
 
 def among(subject: Job, *others: Job, **fields: Any) -> World:
-    producers = tuple(other.producer for other in (subject, *others) if other.producer is not None)
-    return world(subject, producers=producers, **fields)
+    index = ProducerIndex()
+    for other in (subject, *others):
+        index.update(other)
+    return world(subject, producers=index.list_producers(subject), **fields)
 
 
 def reading(source: str, *others: Job) -> World:
@@ -42,6 +47,14 @@ def later(base: World, seconds: int, *others: Job) -> World:
     """Return the job some time after a pass, among other jobs."""
     subject = replace(base.job, status=planner.plan(base).status)
     return replace(among(subject, *others), now=base.now + timedelta(seconds=seconds))
+
+
+def edited(base: World, changed: Job, *others: Job) -> World:
+    return replace(among(replace(changed, status=planner.plan(base).status), *others), now=base.now)
+
+
+def records(outcome: AwaitedOutcome) -> Callable[[Plan], bool]:
+    return lambda plan: [(entry.name, entry.outcome) for entry in plan.status.earlier_jobs] == [("first", outcome)]
 
 
 def mounting(path: str, claim: str = "shared", **mount: str) -> dict[str, Any]:
@@ -67,6 +80,13 @@ def holds_nothing(plan: Plan) -> bool:
 FIRST = script("first", TRAINING)
 WAITING = reading(RESULTS, FIRST)
 ALONE = reading(RESULTS)
+FAILED = script("first", JobStatus(state=State.FAILED, attempt=1))
+EXPIRED = later(reading(RESULTS, FAILED), 15)
+SUCCEEDED = later(WAITING, 1, script("first", COMPLETE))
+READER = script("tiny", None, RESULTS)
+RESTARTED = replace(READER, restart_request="now")
+SUSPENDED = script("tiny", None, RESULTS, runPolicy={"suspend": True})
+LAST_NIGHT = script("old", COMPLETE, run="first", age=900)
 RETRIED = among(script("tiny", JobStatus(state=State.PENDING, attempt=2), RESULTS), FIRST)
 ON_VOLUME = exporting(export={"path": "/out/model"}, pod_template=mounting("/out", subPath="team"))
 WAITS, BLOCKED, STARTS = Reason.WAITING_FOR_JOB, Reason.EARLIER_JOB_BLOCKED, Reason.CREATING_PODS
@@ -75,7 +95,7 @@ CASES: tuple[Case, ...] = (
     Case("a job waits for the results that it reads", WAITING, WAITS, holds_nothing),
     Case("a job waits for one file of the results", reading(f"{RESULTS}//out/model.pt", FIRST), WAITS, holds_nothing),
     Case("a longer name is another address", reading(f"{RESULTS}-old", FIRST), STARTS),
-    Case("a job starts after the other one", later(WAITING, 1, script("first", COMPLETE)), STARTS),
+    Case("a job starts after the other one", SUCCEEDED, STARTS, records(AwaitedOutcome.SUCCEEDED)),
     Case("a job that has started waits no more", among(script("tiny", restarting(), RESULTS), FIRST), STARTS),
     Case("a job whose address was corrected before its start waits", RETRIED, WAITS, holds_nothing),
     Case("a retried job starts after the other one", later(RETRIED, 1, script("first", COMPLETE)), STARTS),
@@ -145,6 +165,29 @@ CASES: tuple[Case, ...] = (
     Case("the 30 s are not repeated", later(later(ALONE, 30), 1), STARTS),
     Case("a job that appears late is awaited", later(later(ALONE, 20, FIRST), 900, FIRST), WAITS, holds_nothing),
     Case("a job that has disappeared gets 30 s to return", later(later(WAITING, 900), 29), WAITS),
+    Case("a job that stays deleted blocks", later(later(WAITING, 900), 30), BLOCKED, holds_nothing),
+    Case("a failed job that expires still blocks", later(EXPIRED, 900), BLOCKED, records(AwaitedOutcome.PENDING)),
+    Case("the message says what ends a wait", EXPIRED, BLOCKED, message_contains("Only a success", "edit", "restart")),
+    Case("an older success does not replace a deleted job", later(EXPIRED, 1, LAST_NIGHT), BLOCKED, holds_nothing),
+    Case("a new job takes the place of a deleted one", later(EXPIRED, 1, replace(FIRST, uid="new")), WAITS),
+    Case("a new success ends the wait", later(EXPIRED, 1, script("new", COMPLETE, run="first", age=5)), STARTS),
+    Case("a recorded success outlasts its job", later(SUCCEEDED, 1), STARTS),
+    Case("a recorded success may expire", later(SUCCEEDED, 1, script("first", COMPLETE, deleting=True)), STARTS),
+    Case(
+        "an older failure does not undo a success",
+        later(SUCCEEDED, 1, script("old", FAILED.status, run="first", age=900)),
+        STARTS,
+    ),
+    Case("a newer job undoes a success", later(SUCCEEDED, 1, script("new", TRAINING, run="first", age=0)), WAITS),
+    Case("another input ends the wait", edited(EXPIRED, script("tiny", None, "s3://data/model")), STARTS),
+    Case("a narrower input does not", edited(EXPIRED, script("tiny", None, f"{RESULTS}/final")), BLOCKED),
+    Case("a restart ends the wait", edited(EXPIRED, RESTARTED), STARTS, records(AwaitedOutcome.SKIPPED)),
+    Case("a wait stays ended", later(edited(WAITING, RESTARTED, FIRST), 1, FIRST), STARTS),
+    Case("a copied restart request ends no wait", later(among(RESTARTED, FIRST), 1, FIRST), WAITS),
+    Case("a suspended job sees a failure too", later(edited(among(SUSPENDED, FAILED), READER), 30), BLOCKED),
+    Case("a job that reads a whole run waits", reading(f"{PATH}/team/first", FIRST), WAITS, holds_nothing),
+    Case("a waiting job does not poll", WAITING, WAITS, lambda plan: plan.recheck_after >= 600),
+    Case("the 30 s end with a pass", later(ALONE, 20), WAITS, lambda plan: plan.recheck_after == 10),
     Case(
         "a fine-tune waits for the export that is its model",
         among(fine_tune(f"{PATH}/team/tiny/export"), exporting()),
