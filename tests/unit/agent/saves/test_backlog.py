@@ -1,12 +1,14 @@
 """What a commit waits for, and how the other files follow."""
 
+import threading
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from ciuic.protocol.records import CheckpointId
-from ciuic_agent.checkpoints.source import Ending
+from ciuic_agent.checkpoints import uploader
+from ciuic_agent.checkpoints.source import Ending, UploadContext
 from ciuic_agent.saves import backlog, source
 from ciuic_store.manifest import BLOCK_BYTES
 from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, FileVersion, SaveKind, SaveRecord
@@ -37,7 +39,6 @@ def list_rollouts(names: object) -> list[int]:
 def test_commit_has_the_files_of_its_step_and_the_oldest_others(tmp_path: Path, nodes: int) -> None:
     job = SavingJob(tmp_path, nodes=nodes)
     save_state(job, 1)
-    job.script.report(reports_saves=False)
     write_rollouts(job, range(3, 10))
     job.step(10, seconds=0.1)
     job.script.write("rollouts/DONE", "")
@@ -122,3 +123,29 @@ def test_only_files_that_a_resume_can_do_without_may_wait() -> None:
     )
     reported = [f"/out/{name}" for name in sorted(part.files) if name.startswith(("export", "model"))]
     assert backlog.list_deferrable(part, reported) == list(others)
+
+
+def test_update_of_pod_0_does_not_delay_the_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(uploader, "SHARD_POLL_SECONDS", (0.01, 0.01))
+    job = SavingJob(tmp_path, nodes=2)
+    job.is_store_up = False
+    save_state(job, 10)
+    first, second = (pod.saves for pod in job.pods)
+    committed = threading.Event()
+
+    def upload_long_update(is_needed: object) -> bool:
+        second.upload(second.list_pending()[0], lambda shard: job.run.writer.put_shard(*shard), lambda: True)
+        return committed.wait(10)
+
+    monkeypatch.setattr(first, "upload_update", upload_long_update)
+    worker = uploader.Uploader(
+        source=first,
+        repository=job.run,
+        claim=lambda: True,
+        owns=lambda attempt: True,
+        on_commit=committed.set,
+        deletion_seconds=0,
+    )
+    worker.set_context(UploadContext(attempt=1, shard_count=2, lineage=job.lineage))
+    assert worker.work_once() and not job.list_steps()
+    assert worker.work_once() and job.list_steps() == [10]
