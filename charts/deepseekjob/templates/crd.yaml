@@ -1675,8 +1675,8 @@ spec:
                     description: Arguments that are appended to the command only when a checkpoint was restored, such as `["--resume",
                       "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. For a plain PyTorch loop, the path is
                       the newest file with the model and the optimizer, or else the newest with the model. A loop that saves
-                      a file for each rank, on a volume, on one machine or without PyTorch needs `pattern` or `completionMarker`.
-                      A script given to `sh -c` receives the arguments as `"$@"`.
+                      a file for each rank, on one machine or without PyTorch needs `pattern` or `completionMarker`. A script
+                      given to `sh -c` receives the arguments as `"$@"`.
                     minItems: 1
                     maxItems: 64
                     x-kubernetes-list-type: atomic
@@ -2678,6 +2678,45 @@ spec:
                     description: When the operator escalates the wait and sends an alert, in RFC 3339 format. Absent for Queue,
                       Job, NewJob and Resumption.
                     format: date-time
+              earlierJobs:
+                type: array
+                description: The jobs whose results this one reads. It does not start while one of them is Pending.
+                maxItems: 80
+                x-kubernetes-list-type: atomic
+                items:
+                  type: object
+                  description: A job whose results this one reads. The entry stays if that job is deleted or expires.
+                  required:
+                  - name
+                  - uid
+                  - createdAt
+                  - address
+                  - outcome
+                  properties:
+                    name:
+                      type: string
+                      description: The name of that job.
+                      maxLength: 253
+                    uid:
+                      type: string
+                      description: Its UID.
+                      maxLength: 64
+                    createdAt:
+                      type: string
+                      description: When it was created, in RFC 3339 format. A success before that time does not end the wait.
+                      format: date-time
+                    address:
+                      type: string
+                      description: The directory of its results.
+                      maxLength: 2048
+                    outcome:
+                      type: string
+                      description: Pending until it has completed with results. Skipped if a user has ended the wait with
+                        `restart`.
+                      enum:
+                      - Pending
+                      - Succeeded
+                      - Skipped
               attempt:
                 type: integer
                 description: The number of the current attempt. It increases each time the ranks are restarted or resumed.
