@@ -9,8 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from ciuic.ipc import processes as records
 from ciuic.ipc.attempt_directory import Fact, write_instruction
-from ciuic.ipc.checkpoint_directory import STATE_PREFIX, Briefing, Observations
+from ciuic.ipc.checkpoint_directory import STATE_PREFIX, Briefing, Copies, Observations
 from ciuic.protocol.records import Finding
 from ciuic.protocol.units import format_bytes
 from ciuic.protocol.variables import DIRECTORY_ENV, RESUME_ENV, build_resume_variables, needs_declared_save
@@ -23,7 +24,7 @@ from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.restore.joint import JointRestore
 from ciuic_agent.saves.restore.observer import ResumeObserver
 from ciuic_agent.saves.restore.plan import RangeServer
-from ciuic_agent.saves.resume_files import find_declared_file, find_restored_file, needs_resume_path
+from ciuic_agent.saves.resume_files import find_declared_file, find_restored_file, needs_resume_path, watches_volumes
 from ciuic_agent.saves.watch.completion import Offer, View
 from ciuic_agent.saves.watch.coordinator import (
     SILENCE_SECONDS,
@@ -44,7 +45,7 @@ from ciuic_api.wire.messages import CheckpointUse, ScriptCheckpoint
 from ciuic_store.backends.base import StoreError, StoreUnreachableError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.manifest import DamagedCheckpointError
-from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileRole, SaveKind
+from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileRole, FileVersion, SaveKind
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +56,7 @@ RETRY_SECONDS = 1.0
 PEER_WAIT_SECONDS = 3.0
 """After a kill, a pod waits this long for the others once the operator knows that one has dropped out."""
 HOLD_SECONDS = 3600.0
+ORIGINAL_SECONDS = 5.0
 UPDATE_SECONDS = 20.0
 MAX_NAMED_FILES = 3
 MAX_NAME_CHARACTERS = 60
@@ -157,6 +159,8 @@ class Attempt:
         group.register("look", lambda orders: None if self.is_final else watcher.look(orders), Orders)
         group.register("offer", watcher.offer, Proposal)
         group.register("hold", watcher.hold, Assignment)
+        group.register("original", self._read_original, str)
+        self._checking = Worker("copies", self._check_copies)
         self._round_seconds = config.nodes / MAX_REQUESTS_PER_SECOND
         self._coordinating = Worker("coordinator", self._coordinate)
         self._directory: Path | None = None
@@ -215,6 +219,9 @@ class Attempt:
                 Worker("databases", self._back_up_databases).start()
             if self.ranges is not None:
                 Worker("restored files", lambda: self._serve_ranges(directory)).start()
+            if copies := self.watcher.copies.versions:
+                write_instruction(directory, Copies({path: item.modified_ns for path, item in copies.items()}))
+                self._checking.start()
             if self.restore.deferred:
                 Fact.PENDING_OWN_SAVE.record(directory)
             if self._disk.journal.unfetched:
@@ -248,6 +255,7 @@ class Attempt:
             persistent_paths=config.persistent_paths,
             project=config.project,
             has_store=config.store is not None,
+            watches_volumes=watches_volumes(config),
             pending_directories=own.list_checkpoint_paths() if own and self.restore.deferred else (),
         )
 
@@ -260,6 +268,7 @@ class Attempt:
     def wake(self) -> None:
         """End the pause between two scans if the coordinator or a process waits for one. Any thread may call this."""
         self._watching.wake()
+        self._checking.wake()
 
     # --- Threads ---
 
@@ -415,6 +424,27 @@ class Attempt:
         """This has its own thread, because a restart must not wait for the store."""
         assert self._resume is not None and self._loaded is not None
         self._resume.next_batches = self.restore.read_next_batches(self._loaded.part)
+
+    def _check_copies(self) -> None:
+        """Answer the processes that are about to load a copy. The watcher may be busy with a save for too long."""
+        directory = self._directory
+        watcher = self.watcher
+        assert directory is not None
+
+        def ask(slot: int, name: str) -> FileVersion | None:
+            return self._group.call(slot, watcher.attempt, "original", name, FileVersion, ORIGINAL_SECONDS)
+
+        while watcher.ending is None:
+            for record in records.select_waiting(directory, records.read_records(directory)):
+                if path := record.request.copy:
+                    is_outdated = watcher.copies.check(path, ask, has_own_disk=watcher.has_own_disk)
+                    records.answer(directory, record, is_outdated=is_outdated)
+            self._checking.sleep(RETRY_SECONDS)
+
+    def _read_original(self, name: str) -> FileVersion | None:
+        """The last scan may be older than the first step, so this reads the fact."""
+        has_trained = self._directory is not None and Fact.FIRST_STEP.read(self._directory)
+        return self.watcher.copies.read_original(name) if has_trained or self.watcher.activity.steps else None
 
     def _serve_ranges(self, directory: Path) -> None:
         assert self.ranges is not None

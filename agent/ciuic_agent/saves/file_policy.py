@@ -176,6 +176,14 @@ def refresh_copy(file: File, restart: Restart) -> Decision | None:
     return None
 
 
+def follows_original(*, is_unchanged: bool, is_open_for_writing: bool) -> bool:
+    """Return whether rule 6 deletes an outdated copy on a pod's own disk while the script runs.
+
+    Both pods must have trained, or a resume could still need the copy.
+    """
+    return is_unchanged and not is_open_for_writing
+
+
 def fill_new_disk(file: File, restart: Restart) -> Decision | None:
     """Rule 7. Replace or delete a file of a new disk, as the script had done on the old one.
 
@@ -205,7 +213,7 @@ RULES = (
 def follows_deletion(evidence: Evidence, *, has_changed_since_save: bool) -> bool:
     """Rule 8. Return whether a pod deletes a file of a save that the script has deleted in pod 0.
 
-    Frameworks apply a limit such as `save_total_limit` only in rank 0. This is the only rule for a running script.
+    Frameworks apply a limit such as `save_total_limit` only in rank 0. It applies while the script runs.
     """
     return evidence is Evidence.WRITTEN and not has_changed_since_save
 

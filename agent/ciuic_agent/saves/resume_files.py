@@ -22,6 +22,12 @@ def needs_resume_path(config: AgentConfig) -> bool:
     return needs_declared_save((*config.command, *config.resume_args))
 
 
+def watches_volumes(config: AgentConfig) -> bool:
+    """Return whether a loop's saves on a volume are the job's. Others may use the volume, so the job must need them."""
+    is_declared = config.checkpoint_pattern or config.completion_marker
+    return needs_resume_path(config) and not is_declared and config.host == "Pod"
+
+
 def choose_resume_files(
     earlier: Sequence[str], *, full: Sequence[str], models: Sequence[str], saved: Container[str], is_unclear: bool
 ) -> tuple[str, ...]:

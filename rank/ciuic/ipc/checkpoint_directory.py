@@ -318,6 +318,16 @@ class Briefing:
     project: str = ""
     """See `AgentConfig.project`."""
     has_store: bool = False
+    watches_volumes: bool = False
+    """Whether a plain loop's saves on a volume are reported too, because a restart needs the path of one."""
+
+
+@dataclass(frozen=True)
+class Copies:
+    """The instruction that lists the files of other pods that a restore has put here. It is missing without any."""
+
+    modified_ns: dict[str, int] = field(default_factory=dict)
+    """The time of each file by its path, or 0 for a link."""
 
 
 def list_stage_directories(stages: Iterable[TrainingStage]) -> list[str]:

@@ -101,12 +101,14 @@ class ForkPoint:
 
 @dataclass(frozen=True)
 class Request:
-    """Asks the agent to act on the record's checkpoint observations, or else to fetch `ranges`."""
+    """Asks the agent to act on the record's checkpoint observations, or else to fetch `ranges` or to check `copy`."""
 
     number: int = 0
     is_waiting: bool = False
     ranges: dict[str, tuple[tuple[int, int], ...]] = field(default_factory=dict)
     """The offsets and lengths that are needed of files that are only in the store, by absolute path."""
+    copy: str = ""
+    """One of the `Copies` that the process is about to load."""
 
 
 @dataclass(frozen=True)
@@ -116,6 +118,8 @@ class Reply:
     error: str = ""
     files: dict[str, str] = field(default_factory=dict)
     """For each path in `Request.ranges`, a local file that has these ranges at the same offsets."""
+    is_outdated: bool = False
+    """Whether the original of `Request.copy` has changed, so that the agent is about to remove the copy."""
 
 
 @dataclass(frozen=True)
@@ -164,7 +168,7 @@ class ProcessRecord:
     @property
     def awaits_acknowledgment(self) -> bool:
         """Whether the process writes nothing until the agent has acted on `checkpoints`."""
-        return self.request.is_waiting and not self.request.ranges
+        return self.request.is_waiting and not self.request.ranges and not self.request.copy
 
 
 # --- Reading ---

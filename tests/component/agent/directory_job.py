@@ -75,6 +75,8 @@ class Job:
     lineage: tuple[Attempt, ...] = ()
     rendezvous: str | None = None
     path_key: str = "key"
+    directory: str = ""
+    """The directory that the agents have discovered, which the operator passes to new pods."""
 
     def create_pod(self, slot: int, script: str, *, shared: bool, **config: Any) -> None:
         """Create the pod of a slot, or replace it and its disk."""
@@ -97,6 +99,7 @@ class Job:
         """Prepare the next attempt and return the checkpoints that are complete on all pods."""
         last = len(self.lineage)
         fields: dict[str, Any] = {"parent": last or None, "lineage": self.lineage, "path_key": self.path_key}
+        fields |= {"directory": self.directory} if self.directory else {}
         reports = await asyncio.gather(
             *(quiesce(self.server, pod, last + 1, slot=slot, **fields) for slot, pod in self.pods.items())
         )

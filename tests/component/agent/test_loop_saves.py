@@ -1,5 +1,6 @@
 """Tests that a real agent stores what a real PyTorch loop saves outside any checkpoint directory."""
 
+import asyncio
 import shutil
 import string
 from pathlib import Path
@@ -9,10 +10,11 @@ import pytest
 from ciuic.protocol.records import CheckpointId
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directory_job import SCRIPT, Job
-from tests.support.checkpoint_files import write_file
+from tests.support.checkpoint_files import read_tree, write_file
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.stored_files import read_stored_files
 from tools.processes.s3_server import S3Server
+from tools.processes.waiting import eventually
 
 LOOP = SCRIPT.replace(
     "BEGIN",
@@ -240,3 +242,68 @@ async def test_excluded_save_is_not_stored(job: Job) -> None:
     await job.execute("step(); torch.save(net.state_dict(), root / 'last.pt'); step()")
     assert await list_stored(job, "2.a1") == {"last.pt"}
     assert await job.stop_ranks() == {CheckpointId(2, 1)}
+
+
+@pytest.mark.parametrize("owner", [0, 1])
+async def test_load_of_a_copy_fails_once_another_pod_has_saved_the_file_again(job: Job, owner: int) -> None:
+    save = "torch.save({{'net': net.state_dict(), 'epoch': {}}}, root / 'best.pt')"
+    check = "assert torch.load(root / 'best.pt')['epoch'] == {}"
+    reader = 1 - owner
+    await job.launch(LOOP, shared=False)
+    await job.execute("step()")
+    await job.execute(save.format(1), owner)
+    await job.execute("step()")
+    await job.start(max(await job.stop_ranks()))
+    await job.execute(f"{check.format(1)}; step(); {check.format(1)}")
+
+    # The reader loads the file before any scan can have reported the change.
+    await asyncio.gather(
+        job.execute(f"{save.format(2)}; Path('{job.base}/saved').touch()", owner),
+        job.execute(
+            f"while not Path('{job.base}/saved').exists(): time.sleep(0.001)\n"
+            "try: sys.exit(torch.load(root / 'best.pt'))\nexcept FileNotFoundError: pass",
+            reader,
+        ),
+    )
+    await eventually("the copy is gone", lambda: not (job.roots[reader] / "best.pt").exists())
+    await job.start(max(await job.stop_ranks()))
+    await job.execute(check.format(2))
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+async def test_loop_on_a_shared_volume_gets_its_path_and_the_job_touches_only_its_saves(
+    job: Job, has_store: bool
+) -> None:
+    volume = job.base / "shared"
+    config = NEEDS_PATH | {"nodes": 2, "persistent_paths": (str(volume),)} | ({} if has_store else {"store": None})
+    state = "{'net': net.state_dict(), 'optimizer': optimizer.state_dict()}"
+    await job.launch(LOOP, **config)
+    for number in (1, 2):
+        await job.execute("step()")
+        write_file(volume / f"output/step-{number}/colleague.pt")
+        await job.execute(
+            f"write('notes.txt'); torch.save({state}, root / 'step-{number}/new')\n"
+            f"os.replace(root / 'step-{number}/new', root / 'step-{number}/last.pt')",
+            0,
+        )
+    await job.execute("step()")
+    if has_store:
+        await job.wait_for_commit("2.a1")
+        stored = read_stored_files(job.s3.bucket_path / job.s3.config().prefix, "2.a1")
+        assert stored.keys() == {"step-1/last.pt", "step-2/last.pt"}
+    files = read_tree(volume / "output")
+    await job.execute(f"checkpoints.begin_save(root / 'step-2/last.pt', names_directory=False, content={state})", 0)
+    await job.execute("write('step-2/last.pt', 'torn')", 0)
+    await job.start(max(await job.stop_ranks()))
+    await job.execute("assert sys.argv[2:] == [str(root / 'step-2/last.pt')], sys.argv")
+    assert read_tree(volume / "output") == files
+
+    report = await job.server.wait_for_report(
+        0, "the directory", lambda r: r.checkpoint_use and r.checkpoint_use.directory
+    )
+    job.directory = report.checkpoint_use.directory
+    for slot in (0, 1):
+        job.create_pod(slot, LOOP, **config)
+    await job.start(max(await job.stop_ranks()))
+    await job.execute("assert sys.argv[2:] == [str(root / 'step-2/last.pt')], sys.argv")
+    assert read_tree(volume / "output") == files

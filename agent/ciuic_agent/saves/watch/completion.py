@@ -30,7 +30,7 @@ from ciuic.ipc.checkpoint_directory import Save, Scope, TrainingStage
 from ciuic.protocol.records import CheckpointId, Finding
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.saves.patterns import list_numbers
-from ciuic_store.parts import FileEntry, SaveKind
+from ciuic_store.parts import FileEntry, FileVersion, SaveKind
 
 LOOP_SAVE_SECONDS = 5.0
 QUIET_SECONDS = 10.0
@@ -111,6 +111,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The checkpoints of which the pod has yet to upload its part."""
     deleted: dict[str, CheckpointId] = {}
     """The declared saves that the script has deleted."""
+    originals: dict[str, FileVersion] = {}
+    """Some changed files of which other pods may have a copy, once the pod has trained. See `copies.py`."""
     written: tuple[str, ...] = ()
     """The paths that the processes have written in a discovered directory. They are sent once the ranks have
     ended."""

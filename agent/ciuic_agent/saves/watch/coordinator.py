@@ -17,6 +17,7 @@ import time
 import uuid
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
+from itertools import islice
 from typing import Protocol, TypeVar
 
 import msgspec
@@ -31,7 +32,7 @@ from ciuic_agent.saves.watch import completion
 from ciuic_agent.saves.watch.completion import CompleteSave, Offer, Settings, View
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_store.backends.transfers import MAX_THREADS
-from ciuic_store.parts import CheckpointPart, FileEntry, SaveKind
+from ciuic_store.parts import CheckpointPart, FileEntry, FileVersion, SaveKind
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +42,7 @@ MIRROR_SECONDS = 5.0
 MIRROR_PAUSE_FACTOR = 10
 """Undeclared changes make a checkpoint at most this often, and after this multiple of the time that the last one
 took."""
+MAX_ORIGINALS = 512
 
 Result = TypeVar("Result")
 
@@ -60,6 +62,8 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The newest checkpoint that no pod has yet to upload."""
     deleted: dict[str, CheckpointId] = {}
     """The saves that the script has deleted in slot 0, and that a stored checkpoint has replaced."""
+    originals: dict[str, FileVersion] = {}
+    """Some of `View.originals`. The others follow in later orders."""
     delayed: tuple[str, ...] = ()
     """The declared saves that any pod is still writing."""
     written: tuple[str, ...] = ()
@@ -228,6 +232,7 @@ class Coordinator:
             upload=upload,
             stored=stored,
             deleted=deleted,
+            originals=dict(islice((item for view in views for item in view.originals.items()), MAX_ORIGINALS)),
             delayed=tuple(sorted(completion.list_delayed(views))),
             lacks_pod=False,
         )

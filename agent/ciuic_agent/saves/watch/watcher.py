@@ -6,7 +6,7 @@ used instead of inotify, which does not work on such mounts either.
 A pod is *quiet* once its ranks have only trained and logged for a while. It then reads just the processes' records
 between two occasional scans, and lists the checkpoint directories only if a save could appear there without a report.
 
-Invariant: the script's files are never changed while it runs. Only `_mirror_deletions` removes any.
+Invariant: the script's files are never changed while it runs. Only `_mirror_deletions` and `copies.py` remove any.
 """
 
 import dataclasses
@@ -30,11 +30,12 @@ from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.processes import Activity, ProcessObserver
 from ciuic_agent.saves.restore.plan import RestorePlan
 from ciuic_agent.saves.restore.preparer import remove_empty_directories
-from ciuic_agent.saves.resume_files import choose_resume_files, needs_resume_path
+from ciuic_agent.saves.resume_files import choose_resume_files, needs_resume_path, watches_volumes
 from ciuic_agent.saves.staging import StagingArea
 from ciuic_agent.saves.watch import completion
 from ciuic_agent.saves.watch.completion import DeclaredSave, Offer, View
 from ciuic_agent.saves.watch.coordinator import Assignment, Orders, Proposal
+from ciuic_agent.saves.watch.copies import Copies
 from ciuic_agent.saves.watch.databases import DatabaseBackups
 from ciuic_agent.saves.watch.outputs import Outputs
 from ciuic_agent.saves.watch.parts import PartBuilder
@@ -111,6 +112,7 @@ class Watcher:
         owned = (disk.owned | known.keys()) - disk.journal.copies.keys()
         self.tracker = Tracker(self._declarations, disk.list_files(), owned, known)
         self.backups = DatabaseBackups(disk, staging, self.tracker)
+        self.copies = Copies(config, disk, plan, owned)
         self._first_modes = disk.modes
         continue_records(disk, self.tracker)
         self.tracker.unfetched = disk.journal.unfetched
@@ -176,7 +178,9 @@ class Watcher:
             orders = self.orders
             wall_seconds = time.time()
             activity = processes.read_activity(has_exited=self.ending is not None)
-            if self._is_busy(activity, orders):
+            is_training = bool(activity.steps) and self.ending is None
+            outdated = self.copies.list_due(has_own_disk=self.has_own_disk) if is_training else []
+            if outdated or self._is_busy(activity, orders):
                 self._busy_at = self._clock()
             elif self._may_skip_scan(activity):
                 self.activity = activity
@@ -192,7 +196,8 @@ class Watcher:
             self._concluded = orders.concluded
             if self.candidate is not None and self.candidate.proposal.token == orders.dropped:
                 self.candidate = None
-            self._scan(processes, is_forced=orders.is_final)
+            self._scan(processes, is_forced=orders.is_final or bool(outdated))
+            self.copies.remove(outdated, self.tracker.scan.open_files)
             self._mirror_deletions(orders)
             self._record_batches()
             self._staging.make_room()
@@ -280,7 +285,7 @@ class Watcher:
             listing = disk.list_files()
             reports = self._add_skipped_saves(reports, listing)
             may_be_open = ending is None and (is_forced or tracker.may_have_open_files(listing))
-            open_files = processes.list_open_files(disk.find_root) if may_be_open else {}
+            open_files = processes.list_open_files(self._is_watched) if may_be_open else {}
             after = processes.read_activity(has_exited=ending is not None)
             scan = Scan(
                 now=self._clock(),
@@ -334,9 +339,13 @@ class Watcher:
             concluded=self._concluded,
             pending=tuple(self._staging.list_pending()),
             deleted=dict(self._deleted) if self.slot == 0 else {},
+            originals=self.copies.list_changed(tracker.scan.listing) if before.steps else {},
             written=tuple(map(disk.shorten, before.written)) if ending is not None else (),
             unfinished=tuple(map(disk.shorten, disk.journal.unfinished)) if is_cut_off else (),
         )
+
+    def _is_watched(self, path: str) -> bool:
+        return self._disk.find_root(path) is not None or path in self.copies.versions
 
     def _collect_outputs(self, *, is_forced: bool) -> None:
         """Own the other files of a plain loop's output directory, which the hook does not report."""
@@ -526,6 +535,7 @@ class Watcher:
     def look(self, orders: Orders) -> View:
         is_probing = orders.probes != self.orders.probes and self._config.nodes > 1
         is_new = orders != self.orders
+        self.copies.hear(orders.originals, self.view.originals)
         self.orders = orders
         self.heard_at = self._clock()
         self.is_asked = False
@@ -558,7 +568,8 @@ class Watcher:
             stages = self._assign_to_stage(proposal)
             kept = [*map(disk.expand, save.kept), *filter(None, (stage.checkpoint for stage in stages.values()))]
             unclear: tuple[str, ...] = ()
-            if save.kind is SaveKind.OBSERVED and not stages and not disk.is_persistent(disk.base):
+            may_choose = watches_volumes(self._config) or not disk.is_persistent(disk.base)
+            if save.kind is SaveKind.OBSERVED and not stages and may_choose:
                 full = list(map(disk.expand, save.full_files))
                 models = list(map(disk.expand, save.model_files))
                 is_unclear = bool(save.unclear_files)

@@ -184,6 +184,7 @@ def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return original(*args, **kwargs)
     args, kwargs = replace_argument(args, kwargs, 0, "f", remote_files.fetch_file(source))
     path = source if isinstance(source, (str, os.PathLike)) else getattr(source, "name", None)
+    remote_files.refuse_outdated_copy(path)
     with checkpoints.loads.reading(path):
         result = original(*args, **kwargs)
     if isinstance(path, (str, os.PathLike)):
@@ -204,6 +205,7 @@ def _save_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any
 
 def _load_safetensors(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     path = get_argument(args, kwargs, 0, "filename")
+    remote_files.refuse_outdated_copy(path)
     with checkpoints.loads.reading(path):
         tensors = original(*args, **kwargs)
     checkpoints.report_load(path)

@@ -57,6 +57,9 @@ class Directories:
         """Return the resolved directories whose files outlive the pod."""
         return [*self.list_watched(), *self.list_persistent()]
 
+    def is_persistent(self, path: str) -> bool:
+        return is_below(path, self.list_persistent())
+
     def list_persistent(self) -> list[str]:
         return list(map(resolve, self._record.briefing.persistent_paths))
 
@@ -88,7 +91,9 @@ class Directories:
             for path in released:
                 self._files.pop(path, None)
             for path in paths:
-                self._files[path] = str(Path(path).parent)
+                # On a volume, the agent looks for no output directory, and `step-20` must not become one to watch.
+                directory = choose_directory(Path(path)) if self.is_persistent(path) else Path(path).parent
+                self._files[path] = str(directory)
             self._files = dict(list(self._files.items())[-MAX_WRITTEN:])
             self._record.update(directories=self._list_reported(), written=self.list_written_with(paths))
 

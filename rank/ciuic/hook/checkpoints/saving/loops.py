@@ -6,6 +6,8 @@ through a rename. The agent adds the other files of the output directory around 
 
 A job may already have a place for its checkpoints, such as `checkpoint.directory` or a volume to which the script moves
 its saves. A file elsewhere is then usually temporary, and is reported only once the script has left an earlier one.
+
+Saves on a volume are reported only if a restart needs the path of one. The agent then adds no other file.
 """
 
 from __future__ import annotations
@@ -54,11 +56,13 @@ class LoopSaves:
     def begin_save(self, path: str, content: object) -> None:
         """Report the resolved path of a file that is about to be saved, if it belongs to the loop's checkpoint."""
         briefing = self._record.briefing
-        if self._is_under_framework() or is_below(path, self._directories.list_persistent()):
+        directories = self._directories
+        if self._is_under_framework() or self._is_left_to_volume(path):
             return
-        if self._directories.is_in_protected_directory(path):
+        if is_below(path, directories.list_watched()):
             self._follow_renames()
-        if not briefing.has_store or self._directories.is_in_protected_directory(path):
+            return
+        if not briefing.has_store and not directories.is_persistent(path):
             return
         if self._step != self._stages.job_step:
             self._step = self._stages.job_step
@@ -72,6 +76,9 @@ class LoopSaves:
         self._unreported = [*self._unreported, path][-MAX_ENTRIES:]
         if is_state:
             self._last_state = self._step, path
+
+    def _is_left_to_volume(self, path: str) -> bool:
+        return not self._record.briefing.watches_volumes and self._directories.is_persistent(path)
 
     def _is_under_framework(self) -> bool:
         """Return whether a framework makes the job's checkpoints.
@@ -89,13 +96,15 @@ class LoopSaves:
         """Return whether the script keeps its checkpoints at a path, and not in another place that the job has."""
         if not self._moves_to_volume and not self._directories.list_watched():
             return True
+        is_on_volume = self._directories.is_persistent(path)
+        other_places = self._directories.list_watched() if is_on_volume else self._directories.list_protected()
         last = self._reports.last
-        if last is not None and self._directories.is_in_protected_directory(last.path):
+        if last is not None and is_below(last.path, other_places):
             return False
         if (directory := os.environ.get(DIRECTORY_ENV)) and any(Path(directory).glob("[!.]*")):
             return False
         restored_parents = {Path(file).parent for file in self._record.briefing.saved_steps}
-        if self._directories.has_reported_files or Path(path).parent in restored_parents:
+        if is_on_volume or self._directories.has_reported_files or Path(path).parent in restored_parents:
             return True
         step, earlier = self._last_state or (self._step, "")
         return step != self._step and Path(earlier).exists()
@@ -121,13 +130,13 @@ class LoopSaves:
 
     @guarded
     def _follow_rename(self, source: Any, target: Any) -> None:
-        """Report the new path of a file, or of the files in a directory, unless that is on a volume."""
+        """Report the new path of a file, or of the files in a directory, unless that is left to a volume."""
         source, target = resolve_parent(os.fsdecode(source)), resolve_parent(os.fsdecode(target))
         self._reports.rename_resume_files(source, target)
         moved = {path: target + path.removeprefix(source) for path in self._directories.list_files_below(source)}
         if not moved:
             return
-        if is_below(target, self._directories.list_persistent()):
+        if self._is_left_to_volume(target):
             self._moves_to_volume = True
             self._reports.rename_files(dict.fromkeys(moved))
             self._directories.report_files(released=moved)

@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -136,3 +137,13 @@ def test_save_is_not_named_while_it_is_being_moved_or_if_a_crash_has_cut_off_the
     assert not pod.poll()
     pod.save("home/last.tmp")
     assert not pod.poll(0, has_succeeded=False)
+
+
+@pytest.mark.parametrize("watches_volumes", [False, True])
+def test_saves_on_a_volume_are_reported_only_if_a_restart_needs_their_path(pod: Pod, watches_volumes: bool) -> None:
+    pod.events.record.briefing = replace(pod.events.record.briefing, watches_volumes=watches_volumes)
+    for step in (1, 2):
+        pod.events.stages.job_step = step
+        path = pod.save(f"volume/run/step-{step}/last.pt")
+        assert (pod.read().save and pod.read().save.model_files) == ((str(path),) if watches_volumes else None)
+    assert pod.read().directories == ((f"{pod.base}/volume/run",) if watches_volumes else ())
