@@ -153,8 +153,8 @@ class Checkpoint(Schema):
     """Arguments that are appended to the command only when a checkpoint was restored, such as
     `["--resume", "$(CIUIC_RESUME_FROM)"]`. `$(CIUIC_RESUME_STEP)` is its step. For a plain PyTorch loop, the path is
     the newest file with the model and the optimizer, or else the newest with the model. A loop that saves a file for
-    each rank, on a volume, on one machine or without PyTorch needs `pattern` or `completionMarker`. A script given to
-    `sh -c` receives the arguments as `"$@"`."""
+    each rank, on one machine or without PyTorch needs `pattern` or `completionMarker`. A script given to `sh -c`
+    receives the arguments as `"$@"`."""
     automatic_resume: AutomaticResume = AutomaticResume.ENABLED
     """Whether a supported framework is made to load the restored checkpoint. With ExactOnly, a save that is known to
     lose the data position or other state is not taken as a checkpoint. With Disabled, checkpoints are still uploaded
