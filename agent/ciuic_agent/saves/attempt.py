@@ -156,14 +156,17 @@ class Attempt:
         self.is_final = False
         """Whether the ranks have exited and this pod will find no further checkpoint."""
         self._watching = Worker("directory", self._watch)
-        group.register("look", lambda orders: None if self.is_final else watcher.look(orders), Orders)
+        self._directory: Path | None = None
+        # Ranks that never start never end either, so pod 0 would wait for them as long as this pod answers.
+        group.register(
+            "look", lambda orders: watcher.look(orders) if self._directory and not self.is_final else None, Orders
+        )
         group.register("offer", watcher.offer, Proposal)
         group.register("hold", watcher.hold, Assignment)
         group.register("original", self._read_original, str)
         self._checking = Worker("copies", self._check_copies)
         self._round_seconds = config.nodes / MAX_REQUESTS_PER_SECOND
         self._coordinating = Worker("coordinator", self._coordinate)
-        self._directory: Path | None = None
         self._exited_at = self._answered_at = self._abandoned_at = math.inf
         self._problem = ""
         self._later_saves: tuple[str, list[Finding]] = "", []

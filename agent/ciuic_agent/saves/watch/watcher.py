@@ -562,7 +562,9 @@ class Watcher:
             self._scan(self.processes, is_forced=True)
             saved = self.tracker.select_save(paths)
             matches = {name for match in self._list_matches() for name in match.names}
-            files, unfinished = self.tracker.describe_files(saved, proposal.checkpoint.step, matches)
+            files, unfinished = self.tracker.describe_files(
+                saved, proposal.checkpoint.step, matches, save.observed_step
+            )
             files = self.backups.substitute(files)
             saved &= files.keys()
             stages = self._assign_to_stage(proposal)

@@ -10,6 +10,8 @@ from ciuic.protocol.records import CheckpointId
 from ciuic_agent.checkpoints import uploader
 from ciuic_agent.checkpoints.source import Ending, UploadContext
 from ciuic_agent.saves import backlog, source
+from ciuic_agent.saves.attempt import _RemotePod
+from ciuic_agent.saves.watch.coordinator import Orders
 from ciuic_store.manifest import BLOCK_BYTES
 from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, FileVersion, SaveKind, SaveRecord
 from ciuic_store.retention import select_deletions
@@ -23,11 +25,11 @@ def small_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source, "BACKLOG_SECONDS", 0)
 
 
-def write_rollouts(job: SavingJob, steps: range) -> None:
+def write_rollouts(job: SavingJob, steps: range, slot: int = 0) -> None:
     """Write a file in every step, so that the directory is never at rest."""
     for step in steps:
-        job.script.report(steps=(step,))
-        job.script.write(f"rollouts/{step}", "x" * 100)
+        job.pods[slot].script.report(steps=(step,))
+        job.pods[slot].script.write(f"rollouts/{step}", "x" * 100)
         job.wait(0.1, polls=1)
 
 
@@ -149,3 +151,19 @@ def test_update_of_pod_0_does_not_delay_the_commit(tmp_path: Path, monkeypatch: 
     worker.set_context(UploadContext(attempt=1, shard_count=2, lineage=job.lineage))
     assert worker.work_once() and not job.list_steps()
     assert worker.work_once() and job.list_steps() == [10]
+
+
+def test_pod_without_a_file_of_the_save_postpones_its_own_files(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    save_state(job, 1)
+    write_rollouts(job, range(3, 10), slot=1)
+    save_state(job, 10)
+    assert list_rollouts(job.read_stored()) == [3, 4]
+
+
+def test_last_commit_does_not_wait_for_a_pod_whose_ranks_have_not_started(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path, nodes=2)
+    remote = _RemotePod(job.pods[0].group, 1, 1)
+    assert remote.look(Orders()) is None
+    job.pods[1].saves.attempt._directory = tmp_path
+    assert remote.look(Orders()) is not None
