@@ -473,6 +473,8 @@ class ResumeEvidence(Message, frozen=True, kw_only=True):
     """Whether the script has completed a step or a save since it started, so that it is no longer loading."""
     is_other_stage: bool = False
     """Whether the script is training in a stage other than the checkpoint's, and has not yet reached that one."""
+    is_stage_skipped: bool = False
+    """Whether the checkpoint's stage had finished, and the script has gone on to a new one without loading it."""
     load_failure: LoadFailure | None = None
     """The error or the wrong weights of an injected load, or the error of the script's own load if it has ended the
     process."""

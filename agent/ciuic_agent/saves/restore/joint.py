@@ -187,10 +187,11 @@ class JointRestore:
         is_unloaded = automatic is not None and len(automatic.stages) == 1 and not self._config.resume_args
         if plan is not None and is_unloaded:
             plan = plan.skip_foreign_state()
-        self.plan, self.preparer = plan, Preparer(disk, self.staging, self.directive.attempt, plan)
         self.marks = tuple(
             dict.fromkeys(mark for item in (*pods, *(plan.parts.values() if plan else ())) for mark in item.marks)
         )
+        plan, self.automatic = (item and item.add_marks(self.marks) for item in (plan, automatic))
+        self.plan, self.preparer = plan, Preparer(disk, self.staging, self.directive.attempt, plan)
 
         if first_pod is not None and first_pod.serves_final_update:
             self._fetch_from_first_pod(members)

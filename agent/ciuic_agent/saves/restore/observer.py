@@ -107,10 +107,12 @@ class ResumeObserver:
         plan = self._plan
         has_stepped = bool(processes.list_stepped())
         has_loaded = any(record.loaded for record in processes.observations)
-        begun = [stage.identity for stage in processes.list_stages()]
-        is_other_stage = plan.is_reported and bool(begun) and self._identity not in begun
+        begun = processes.list_stages()
+        is_other_stage = plan.is_reported and bool(begun) and all(stage.identity != self._identity for stage in begun)
         # A restarted script first passes through the stages that it had finished.
-        is_catching_up = is_other_stage and any(stage.identity == begun[-1] for stage in plan.stages)
+        is_catching_up = is_other_stage and any(stage.identity == begun[-1].identity for stage in plan.stages)
+        is_repeating = is_other_stage and any(stage.checksum == begun[-1].checksum for stage in plan.stages)
+        is_stage_skipped = is_other_stage and f"finished/{self._identity}" in plan.marks and not is_repeating
         has_continued = has_stepped or has_saved or (has_succeeded and has_loaded)
 
         first_steps = self._read_first_steps(processes.observations)
@@ -135,7 +137,8 @@ class ResumeObserver:
             first_steps=first_steps,
             is_stage_known=is_stage_known,
             has_continued=has_continued and not is_catching_up,
-            is_other_stage=is_other_stage,
+            is_other_stage=is_other_stage and not is_stage_skipped,
+            is_stage_skipped=is_stage_skipped,
             load_failure=load_failure,
             state=worst.verdict if worst else None,
             state_cause=worst.cause if worst else "",

@@ -96,10 +96,15 @@ class RestorePlan:
     workspace: str = ""
     has_deleted_save: bool = False
     """Whether an update shows that the script has deleted its save without a successor."""
+    marks: tuple[str, ...] = ()
+    """The marks of all pods, including those that have followed the save."""
 
     @property
     def checkpoint(self) -> CheckpointId | None:
         return None if self.part.token == NO_CHECKPOINT else self.part.checkpoint
+
+    def add_marks(self, marks: tuple[str, ...]) -> "RestorePlan":
+        return replace(self, marks=marks)
 
     def list_own_digests(self, slot: int) -> tuple[Digest, ...]:
         return self.parts[slot].digests if slot in self.parts else ()

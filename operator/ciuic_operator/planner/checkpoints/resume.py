@@ -136,6 +136,8 @@ def judge_continued(evidence: Sequence[ResumeEvidence], findings: Sequence[Findi
     if any(pod.is_other_stage for pod in evidence):
         cause = f"The script is training in another stage than the one that saved checkpoint {checkpoint.step}."
         return doubt(cause, "If the script is repeating a finished stage, make it skip that stage.")
+    if any(pod.is_stage_skipped for pod in evidence):
+        return doubt(f"The script has skipped the finished stage that saved checkpoint {checkpoint.step}.", None)
     every_rank = "Make every rank load the checkpoint, unless the script sends the loaded state to the others."
     if unloaded:
         return doubt(f"Rank {min(unloaded)} was not seen to load checkpoint {checkpoint.step}.", every_rank)

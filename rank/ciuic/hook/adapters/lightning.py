@@ -156,6 +156,7 @@ class _Session:
             saves_weights = any(getattr(item, "save_weights_only", False) for item in trainer.checkpoint_callbacks)
             return checkpoint.suffix == ".ckpt" and not saves_weights
 
+        is_generated = id(callback) in self._with_generated_directory
         checkpoint = checkpoints.begin_stage(
             NAME,
             None if callback is None else callback.dirpath,
@@ -163,7 +164,9 @@ class _Session:
             facts=facts,
             requested=requested,
             reports_saves=self.reports_saves and callback is not None,
-            has_generated_directory=id(callback) in self._with_generated_directory,
+            has_generated_directory=is_generated,
+            # The callback has the directory of rank 0, and the other ranks may have no logger.
+            base_directory=trainer.strategy.broadcast(_find_base_directory(trainer)) if is_generated else None,
             can_change_directory=True,
             has_whole_state=has_whole_state,
             obstacle=(lost_weights or LACKS_STATE) if lacks_state else None,
@@ -521,6 +524,17 @@ class _Loop:
         metrics = {name: value.to(self.trainer.strategy.root_device) for name, value in position["metrics"].items()}
         self.trainer._logger_connector._callback_metrics.update(metrics)
         saving.restore_random_state(position["random"])
+
+
+def _find_base_directory(trainer: Any) -> str:
+    """Return the part of a default checkpoint directory that stays the same after a restart."""
+    logger = trainer.logger
+    if logger is None or logger.save_dir is None:
+        return str(trainer.default_root_dir)
+    if not any(kind.__name__ in ("CSVLogger", "TensorBoardLogger") for kind in type(logger).__mro__):
+        return str(logger.save_dir)  # A tracking service may generate both the name and the version.
+    version = logger.version if isinstance(logger.version, str) else ""  # These loggers generate only numbers.
+    return str(Path(logger.save_dir, str(logger.name), version))
 
 
 def _read_data_digest(trainer: Any) -> str:

@@ -113,6 +113,7 @@ class CheckpointEvents:
         requested: object = None,
         reports_saves: bool = True,
         has_generated_directory: bool = False,
+        base_directory: PathLike | None = None,
         can_change_directory: bool = False,
         is_trial: bool = False,
         has_whole_state: Callable[[Path], bool] = lambda checkpoint: True,
@@ -132,6 +133,8 @@ class CheckpointEvents:
             requested: The checkpoint that the script itself has asked for, if any.
             reports_saves: Pass False if the framework's save function was not found. The directory is then mirrored.
             has_generated_directory: Pass True if the framework gives the directory a new name after each start.
+            base_directory: The first part of such a directory, which the script has chosen. It tells this stage from
+                others with the same settings.
             can_change_directory: Pass True if the adapter directs the saves to `checkpoints.stage_directory`. A resumed
                 stage then keeps its earlier directory if the name is generated or has a timestamp.
             is_trial: Pass True for a trial of a hyperparameter search. Trials always start from the beginning.
@@ -159,12 +162,14 @@ class CheckpointEvents:
         if is_trial:
             framework += TRIAL_SUFFIX
 
-        new = NewStage(self.record.briefing, framework, resolved, settings, facts, requested, has_generated_directory)
+        briefing = self.record.briefing
+        base = None if base_directory is None else resolve(base_directory)
+        new = NewStage(briefing, framework, resolved, settings, facts, requested, has_generated_directory, base)
         checkpoint = self.resume.choose_checkpoint(
             new, requested, is_trial=is_trial, has_whole_state=has_whole_state, obstacle=obstacle
         )
         is_resumed = bool(checkpoint or (requested and new.previous and new.previous.checkpoint))
-        skipped_stages.restart_if_skipped(self.record, self.stages, new.stage, is_resumed=is_resumed)
+        has_other_draws = skipped_stages.check_seed(self.record, self.stages, new.stage, is_resumed=is_resumed)
         self.resume.check_other_training(new, requested)
         if checkpoint is not None and can_change_directory:
             new.return_to_directory()
@@ -177,7 +182,8 @@ class CheckpointEvents:
         self.verification.forget_state()
         self.findings.begin_stage()
         self.resume.begin_stage(framework, checkpoint, requested)
-        if self.resume.injected and new.previous and (defect := seeds.find_defect(new.previous, new.stage)):
+        previous = new.previous if self.resume.injected else None
+        if previous and (defect := seeds.find_defect(previous, new.stage, has_other_draws=has_other_draws)):
             self.record.update(resume_defect=defect)
         return checkpoint
 

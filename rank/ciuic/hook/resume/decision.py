@@ -9,7 +9,8 @@
   process ends, and the user chooses.
 
 A script may still load a checkpoint by itself. So a refusal, or a displacement within one directory, is reported only
-when the first step shows that the stage has started over. If the job must resume, the process then ends.
+when the first step shows that the stage has started over. If the job must resume, the process then ends, unless the job
+itself has given it a new seed.
 """
 
 from __future__ import annotations
@@ -30,11 +31,13 @@ from ..observations.paths import is_below, resolve
 from ..observations.record import Record
 from ..observations.stages import Stages
 from ..patching import find_distributed, guarded, log
+from . import seeds
 from .optimizer_settings import NewOptimizers, describe_overridden, summarize
 from .training_changes import OTHER_SETTINGS, Author
 from .training_stages import NewStage, describe_other_training
 
 MAX_LEARNING_RATES = 8
+SEED_EACH_TRAINING = "To let it continue after a restart, set a seed for each training before it draws its data."
 
 
 class Resume:
@@ -242,6 +245,12 @@ class Resume:
             return
         self._displaced = None
         cause = describe_other_training(displaced, stage, self._difference)
+        if seeds.is_spent(self._record.briefing, displaced):
+            # No start can draw that training's data again, so the user has nothing to undo.
+            cause += " It starts over, because the script has skipped a finished training and draws other numbers."
+            self._findings.add(Finding(cause, SEED_EACH_TRAINING, affects_resume=True))
+            self._stages.mark_abandoned(displaced)
+            return
         self._record.update(other_training=cause, has_other_facts=bool(self._difference))
         self.refuse_to_start_over()
         remedy = "It starts over. To let it continue, give each start the same output directory and settings."

@@ -39,6 +39,11 @@ NOT_REPEATED = Finding(
     " its data or its split at random, it now trains on other rows.",
     "Start the script with the same arguments each time, or set a seed before it loads its data.",
 )
+OTHER_DRAWS = Finding(
+    "The script has skipped a finished training, so the resumed one gets other random numbers, and its data cannot be"
+    " compared. If it draws its data or its split at random, it now trains on other rows.",
+    "Set a seed for each training before it draws its data.",
+)
 
 _seed: Seed | None = None
 _generators: set[str] = set()
@@ -89,10 +94,19 @@ def find_used_seed() -> Seed | None:
     return _seed if _draws is not None and _draws.uses_number() else None
 
 
-def find_defect(saved: TrainingStage, stage: TrainingStage) -> Finding | None:
-    """Return a finding if a stage continues another with a new number, and no digest shows that their data is equal."""
+def is_spent(briefing: Briefing, saved: TrainingStage) -> bool:
+    """Return whether the number of a restored stage is no longer repeated, because a skipped stage had it too."""
+    skipped = (stage for stage in briefing.stages if f"skipped/{stage.identity}" in briefing.marks)
+    spent = {seed.number for stage in skipped for seed in stage.seeds}
+    return any(seed.number in spent for seed in saved.seeds)
+
+
+def find_defect(saved: TrainingStage, stage: TrainingStage, *, has_other_draws: bool = False) -> Finding | None:
+    """Return a finding if a stage continues another with other draws, and no digest shows that their data is equal."""
     if _seed is None or all(each.facts and each.facts.data_digest for each in (saved, stage)):
         return None
+    if has_other_draws:
+        return OTHER_DRAWS
     numbers = [seed.number for seed in saved.seeds if seed.rank == _seed.rank]
     return NOT_REPEATED if numbers and _seed.number not in numbers else None
 

@@ -24,18 +24,21 @@ from . import seeds
 RESTART_TIMEOUT_SECONDS = 300.0
 
 
-def restart_if_skipped(record: Record, stages: Stages, stage: TrainingStage, *, is_resumed: bool) -> None:
-    """Return if a stage may begin with the seed of this process. Otherwise wait until the job restarts the command."""
+def check_seed(record: Record, stages: Stages, stage: TrainingStage, *, is_resumed: bool) -> bool:
+    """Wait until the job restarts the command, unless a stage may begin with the seed of this process.
+
+    Returns whether the stage has the draws of a skipped one all the same, as a resumed stage may.
+    """
     seed = seeds.find_used_seed()
     if seed is None:
-        return
+        return False
     restored = record.briefing.stages
     # A forked child may have trained the earlier stages.
     begun = [each for each in (*list_finished_stages(), *record.observations.stages) if seed in each.seeds]
     has_recurred = get_marker("recurred", restored[-1]).exists()
     skipped = list_skipped(record.briefing, seed, stage, begun, is_resumed=is_resumed, has_last_recurred=has_recurred)
     if not skipped:
-        return
+        return any(_has_number(saved, seed) for saved in _list_passed(restored, stage, begun))
     log("the script has skipped a finished training, and needs a new random seed for the next one")
     for each in skipped:
         stages.add_mark(f"skipped/{each.identity}")
@@ -63,13 +66,12 @@ def list_skipped(
     """
 
     def has_number(saved: TrainingStage) -> bool:
-        return any(other.number == seed.number for other in saved.seeds)
+        return _has_number(saved, seed)
 
     def is_finished(saved: TrainingStage) -> bool:
         return f"finished/{saved.identity}" in briefing.marks
 
     restored = briefing.stages
-    position = next((index for index, saved in enumerate(restored) if _is_among(saved, [stage])), len(restored))
     if is_resumed:
         # Only a restart can give an unfinished training its own number, if the skipped one had the same command.
         own = next((saved for saved in restored if saved.identity == stage.identity), None)
@@ -79,11 +81,23 @@ def list_skipped(
     is_awaited = last.checkpoint and not (is_finished(last) or has_last_recurred or _is_among(last, [*begun, stage]))
     if is_awaited and has_number(last):
         return []  # Its checkpoint needs the same data.
-    passed = [saved for saved in restored[:position] if not _is_among(saved, begun)]
+    passed = _list_passed(restored, stage, begun)
     if not any(map(has_number, passed)):
         return []
     # Each of the other runs of this command would need one more restart.
     return [saved for saved in passed if has_number(saved) or (is_finished(saved) and _has_command(saved, seed))]
+
+
+def _list_passed(
+    restored: Sequence[TrainingStage], stage: TrainingStage, begun: Sequence[TrainingStage]
+) -> list[TrainingStage]:
+    """Return the restored stages that precede `stage`, and have not begun again."""
+    position = next((index for index, saved in enumerate(restored) if _is_among(saved, [stage])), len(restored))
+    return [saved for saved in restored[:position] if not _is_among(saved, begun)]
+
+
+def _has_number(saved: TrainingStage, seed: Seed) -> bool:
+    return any(other.number == seed.number for other in saved.seeds)
 
 
 def _is_among(saved: TrainingStage, stages: Sequence[TrainingStage]) -> bool:

@@ -25,6 +25,7 @@ from ciuic.ipc.checkpoint_directory import Briefing, TrainingFacts, TrainingStag
 from ciuic.protocol.records import AutomaticResume
 
 from ..observations.findings import CauseAndRemedy
+from ..observations.paths import is_below
 from ..observations.stage_files import get_marker, get_replaced_marker, list_finished_stages
 from . import training_changes
 from .training_changes import Author
@@ -89,15 +90,24 @@ class NewStage:
         facts: TrainingFacts | None,
         requested: object,
         has_generated_directory: bool,
+        base_directory: str | None = None,
     ) -> None:
-        """Identify the stage. The arguments are those of `checkpoints.begin_stage`, with a resolved directory."""
+        """Identify the stage. The arguments are those of `checkpoints.begin_stage`, with resolved directories."""
         self._briefing = briefing
         self._finished = list_finished_stages()
         self._location = None if has_generated_directory else records.mask_timestamps(directory or "")
-        place = self._location
-        if place and directory and briefing.project and Path(directory).is_relative_to(briefing.project):
-            place = records.mask_timestamps(os.path.relpath(directory, briefing.project))  # The project may move.
-        stem = str(zlib.crc32(repr((framework, place, settings)).encode()))
+
+        def compute_checksum(place: str | None) -> str:
+            if place and briefing.project and Path(place).is_relative_to(briefing.project):
+                place = os.path.relpath(place, briefing.project)  # The project may move.
+            return str(zlib.crc32(repr((framework, place and records.mask_timestamps(place), settings)).encode()))
+
+        stem = compute_checksum(None if has_generated_directory else directory or "")
+        self._base = ""
+        # A run that was stored without the base keeps its identities.
+        if has_generated_directory and base_directory and all(saved.checksum != stem for saved in briefing.stages):
+            stem = compute_checksum(f"{base_directory}/*")
+            self._base = records.mask_timestamps(base_directory)
         twins = [earlier for earlier in self._finished if earlier.checksum == stem]
         self.marks = tuple(f"repeated/{twin.identity}" for twin in twins[:1])
         # A restarted script may skip the folds that it has finished, so their order does not identify them.
@@ -215,8 +225,9 @@ class NewStage:
         """
         others = [other for other in self._briefing.stages if other is not saved and other.directory]
         is_shared = any(other.directory == saved.directory for other in others)
-        is_same_place = self._location in (None, records.mask_timestamps(saved.directory or "")) and not is_shared
-        return is_same_place and saved.framework in (self.stage.framework, "")
+        location = records.mask_timestamps(saved.directory or "")
+        is_same_place = self._location in (None, location) and (not self._base or is_below(location, [self._base]))
+        return is_same_place and not is_shared and saved.framework in (self.stage.framework, "")
 
     def find_resume_obstacle(self, begun: Sequence[TrainingStage]) -> CauseAndRemedy | None:
         """Return why no checkpoint of this stage is ever loaded for the script.

@@ -6,6 +6,7 @@ import tempfile
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -17,7 +18,7 @@ from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Scope, TrainingStage
 from ciuic.protocol.records import AutomaticResume, Finding
-from ciuic_agent.saves.restore.observer import find_load_failure
+from ciuic_agent.saves.restore.observer import ResumeObserver, find_load_failure
 from ciuic_api.wire.messages import LoadFailure
 from tests.support.error_messages import MESSAGES
 
@@ -206,6 +207,48 @@ def test_only_a_resumed_stage_returns_to_its_earlier_directory(script: Script, n
         script.train(name.format(start), 0, finishes=False, has_whole_state=lambda _: is_resumed, **options)
         assert script.events.stage_directory == str(script.base / name.format(0 if is_resumed else start))
         script.restart()
+
+
+def train_member(script: Script, base: str, version: int, **options: Any) -> str | None:
+    options = {"has_generated_directory": True, "base_directory": script.base / base} | options
+    return script.train(f"{base}/version_{version}", **options)[0]
+
+
+@pytest.mark.parametrize("project", ["old", "new"])
+def test_generated_directories_are_told_apart_by_their_base(script: Script, project: str) -> None:
+    script.restart(project=str(script.base / "old"))
+    train_member(script, "old/0", 0)
+    train_member(script, "old/1", 0, finishes=False)
+    assert script.read()["is_resumable"]
+    script.restart(project=str(script.base / project))
+    assert train_member(script, f"{project}/1", 1) == "old/1/version_0"
+
+
+def test_edit_gives_no_checkpoint_to_a_stage_with_another_base(script: Script) -> None:
+    train_member(script, "0", 0, finishes=False)
+    script.restart(is_edited=True)
+    assert train_member(script, "1", 0) is None
+
+
+def test_stage_that_was_stored_without_its_base_resumes(script: Script) -> None:
+    train_member(script, "out", 0, finishes=False, base_directory=None)
+    script.restart()
+    assert train_member(script, "out", 1) == "out/version_0"
+
+
+@pytest.mark.parametrize(
+    ("marks", "identity", "is_skipped"),
+    [(("finished/1-0",), "2-0", True), ((), "2-0", False), (("finished/1-0",), "1-0-7", False)],
+)
+def test_new_stage_after_a_finished_one_is_no_repetition(
+    marks: tuple[str, ...], identity: str, is_skipped: bool
+) -> None:
+    saved = TrainingStage("1-0", "Trainer", checkpoint="out/10")
+    plan = Mock(parts={}, files={}, stages=(saved,), marks=marks, is_reported=True)
+    plan.name = saved.checkpoint
+    seen = Mock(observations=[], list_stepped=list, list_stages=lambda: [TrainingStage(identity, "Trainer")])
+    evidence = ResumeObserver(plan, 0).describe(seen, has_saved=True)
+    assert (evidence.is_stage_skipped, evidence.is_other_stage) == (is_skipped, not is_skipped)
 
 
 def test_outputs_in_the_newly_named_directory_are_still_protected(script: Script) -> None:

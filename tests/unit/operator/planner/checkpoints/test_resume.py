@@ -56,6 +56,7 @@ VERDICTS: dict[str, tuple[Fields, Fields, ResumeOutcome, str | None]] = {
     "one rank loads": (READ, READ | {"unloaded_ranks": (1,)}, ResumeOutcome.UNVERIFIED, "Rank 1"),
     "inferred step": (READ | {"first_steps": {0: 0}}, READ, ResumeOutcome.UNVERIFIED, "from 0"),
     "other stage": (READ | {"is_other_stage": True}, READ, ResumeOutcome.UNVERIFIED, "another stage"),
+    "skipped stage": (UNREAD | {"is_stage_skipped": True}, UNREAD, ResumeOutcome.UNVERIFIED, None),
     "unconfirmed save that matches": (MATCH | {"is_confirmed": False}, MATCH, ResumeOutcome.VERIFIED, None),
     "unconfirmed save": (READ | {"is_confirmed": False}, READ, ResumeOutcome.UNVERIFIED, None),
 }

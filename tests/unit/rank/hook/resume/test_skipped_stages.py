@@ -8,14 +8,17 @@ from dataclasses import replace
 
 import pytest
 
+from ciuic.hook.resume import decision, seeds
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing
 
+SPLIT = "value = random.random(); facts = TrainingFacts(data_digest=str(value))"
 SCRIPT = """
 import os, pickle, random, sys
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.resume import seeds, skipped_stages
 from ciuic.ipc import attempt_directory, processes
+from ciuic.ipc.checkpoint_directory import TrainingFacts
 
 if directory := os.environ.get("WARM_ATTEMPT"):  # As at a fork point.
     os.environ[attempt_directory.ATTEMPT_DIR] = directory
@@ -23,14 +26,17 @@ if directory := os.environ.get("WARM_ATTEMPT"):  # As at a fork point.
 attempt_directory.write_instruction(attempt_directory.get_attempt_dir(), processes.Reply(10**6), os.getpid())
 skipped_stages.RESTART_TIMEOUT_SECONDS = 0
 values = {}
+facts = None
 def leave(code, exit=os._exit):
     os.write(1, pickle.dumps((values, checkpoints.record.observations)))
     exit(0)
 os._exit = leave
 for member in os.environ["MEMBERS"]:
     exec(os.environ["DRAW"])
-    checkpoints.begin_stage("Test", member, requested=os.environ["REQUESTED"])
+    checkpoint = checkpoints.begin_stage("Test", member, facts=facts, requested=os.environ["REQUESTED"])
     values[member] = value
+    if facts:
+        checkpoints.report_first_step(checkpoints.stages.to_job_step(10 if checkpoint else 0))
     if member == os.environ["KILLED"]:
         break
     checkpoints.stages.note_step(checkpoints.stages.to_job_step(10))
@@ -62,7 +68,8 @@ class Job:
         self.attempts += 1
         directory = self.base / f"attempt-{self.attempts}"
         directory.mkdir()
-        write_instruction(directory, Briefing("uid", tuple(self.stages.values()), marks=self.marks))
+        stages = tuple(self.stages.values())
+        write_instruction(directory, Briefing("uid", stages, marks=self.marks, must_resume=True, step=10 * len(stages)))
         members = [member for member in members if member.isupper() or not (self.base / f"{member}.done").exists()]
         for group in ["".join(members)] if self.loop in ("python", "warm") else members:
             command = [sys.executable, "train.py", *(["--run", group] if self.loop == "argument" else [])]
@@ -72,6 +79,7 @@ class Job:
             result = subprocess.run(command, cwd=self.base, env=environ, capture_output=True, check=True)
             assert b"hook ignored" not in result.stderr, result.stderr
             values, seen = pickle.loads(result.stdout)
+            self.seen = seen
             self.values |= values
             self.marks += seen.marks
             for member, stage in zip(values, seen.stages, strict=True):
@@ -110,6 +118,33 @@ def test_new_seed_is_repeated_in_its_turn(tmp_path, loop):
     assert job.values["b"] == saved
     job.run("abcd")
     assert len(set(job.values.values())) == 4
+
+
+def test_member_whose_split_is_lost_starts_over_with_a_warning(tmp_path):
+    job = Job(tmp_path, draw=SPLIT)
+    job.run("abc", "b", is_saved=True)
+    job.run("abc", "b", is_saved=True)
+    assert not job.seen.has_ignored_checkpoint
+    assert [finding.remedy for finding in job.seen.findings] == [decision.SEED_EACH_TRAINING]
+    split = job.values["b"]
+    job.run("abc")
+    assert (job.values["b"], job.restarts, job.seen.findings) == (split, 1, ())
+    assert len(set(job.values.values())) == 3
+
+
+def test_other_data_with_the_same_seed_still_ends_the_script(tmp_path):
+    job = Job(tmp_path, draw=SPLIT.replace("random.random()", "os.urandom(8)"))
+    job.run("AB", "A", is_saved=True)
+    job.run("AB")
+    assert job.seen.has_ignored_checkpoint
+
+
+@pytest.mark.parametrize(("members", "defect"), [("ab", seeds.OTHER_DRAWS), ("Ab", None)])
+def test_resume_after_a_skip_is_inexact_if_the_data_is_unknown(tmp_path, members, defect):
+    job = Job(tmp_path)
+    job.run(members, "b", is_saved=True)
+    job.run(members)
+    assert job.seen.resume_defect == defect
 
 
 def test_script_that_skips_nothing_keeps_its_seed(tmp_path):
