@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -31,7 +32,6 @@ from ciuic_agent.peers.replicator import Replicator
 from ciuic_agent.pod_state import PodState
 from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.requested.requests import SaveRequester
-from ciuic_agent.saves.results.upload import create_result_upload
 from ciuic_agent.saves.source import ScriptSource
 from ciuic_agent.threads import Wakeup, run_in_thread
 from ciuic_api.wire.agent_config import AgentConfig
@@ -122,7 +122,8 @@ class CheckpointCoordinator:
             self.requests,
             group,
             periods=periods,
-            results=create_result_upload(pod.config, self.store, pod.launcher, periods),
+            working_directory=pod.config.working_directory or str(Path.cwd()),
+            own_directories=(pod.launcher.scratch_dir, pod.launcher.memory_dir, pod.launcher.disk_dir),
             inputs=self.inputs,
             get_slot=lambda: pod.slot,
             get_replica_tiers=lambda: self.replicator.replica_tiers,

@@ -53,7 +53,7 @@ from ciuic_agent.operator_client import OperatorClient
 from ciuic_agent.pod_state import AttemptMarker, PodState
 from ciuic_agent.ranks.reporting import StartupState, decode_rank_message
 from ciuic_agent.reporter import Reporter
-from ciuic_agent.saves.results.publication import ResultPublication
+from ciuic_agent.saves.publication import ResultPublication
 from ciuic_agent.threads import Wakeup, keep_running
 from ciuic_api.aio.loop_guard import guard_loop_if_requested
 from ciuic_api.aio.tasks import describe_failure

@@ -70,10 +70,10 @@ _NOTHING = _Stored()
 class ChunkWriter:
     """Uploads the successive parts of one pod. The upload thread calls all methods."""
 
-    def __init__(self, repository: CheckpointRepository, mark: str = "") -> None:
-        """`mark` becomes a part of the name of each chunk."""
+    def __init__(self, repository: CheckpointRepository) -> None:
         self._repository = repository
-        self._mark = mark
+        self.mark = ""
+        """This becomes a part of the name of each new chunk."""
         self._starts: dict[_File, _Stored] = {}
         """What earlier parts have stored of each file, which is all of it or its first bytes."""
         self._pieces: dict[_Piece, _Stored] = {}
@@ -124,8 +124,11 @@ class ChunkWriter:
         Raises StoreError, TransferCanceledError, OSError, or FileChangedError if a file of the save itself has changed.
         """
         part = local.part
-        self._forget_deleted_chunks()
         identified = {name: _identify(_join(part.root, name), entry) for name, entry in part.files.items()}
+        for name, entry in part.files.items():
+            if entry.extents and entry.is_found:  # It may be only in the store.
+                self._starts.setdefault(identified[name], _Stored(entry.extents, entry.crc32s))
+        self._forget_deleted_chunks()
         awaited = dict(identified)
         queue = {name: awaited.pop(name) for name in deferrable}
         missing = [
@@ -258,7 +261,7 @@ class ChunkWriter:
         return replace(entry, crc32s=crc32s, extents=extents)
 
     def _upload_chunk(self, local: LocalPart, pieces: list[tuple[str, _Piece]], is_needed: Callable[[], bool]) -> None:
-        chunk = self._repository.chunks.name_chunk(local.part.checkpoint, local.slot, self._mark)
+        chunk = self._repository.chunks.name_chunk(local.part.checkpoint, local.slot, self.mark)
         name, piece = pieces[0]
         if len(piece.span) <= MAX_PACKED_BYTES:
             self._upload_pack(local, chunk, pieces, is_needed)

@@ -17,20 +17,18 @@ class Cause(enum.StrEnum):
     # A pod has not stored the file.
     DATA = "it was written before the first step, and was taken for input data"
     HIDDEN = "it is a hidden directory"
-    LINK = "it is a link that leads elsewhere"
     CORE_DUMP = "it is a core dump"
     CREDENTIAL_NAME = "it has the name of a credential"
-    LIMIT = "a pod stores at most 10,000 such files and 100 GiB"
+    LOGIN = "it has the name of a credential, and was written before the first step"
     SEARCH_LIMIT = "the search ends after 2,000,000 files"
     CROWDED = "the directory has too many files"
     UNREADABLE = "it cannot be read"
     ENCODING = "its name is not valid UTF-8"
-    CHANGED = "it changed during its upload"
-    DAMAGED = "the copy of an earlier pod is damaged"
 
     # The file is stored, but has no plain copy.
     OLDER_SAVE = "it belongs to an older save, so only download gives it"
     LARGE_SAVE = "its save is too large to be copied, so only download gives it"
+    INPUT = "it was taken for input data, so only download gives it"
     TOOL = "it belongs to git or to a Python environment, so only download gives it"
     CREDENTIAL = "it may hold a credential, so only download gives it"
     UNUSABLE_NAME = "its name is invalid or in use"
@@ -38,7 +36,16 @@ class Cause(enum.StrEnum):
 
 
 _EXPECTED = frozenset(
-    (Cause.DATA, Cause.HIDDEN, Cause.LINK, Cause.CORE_DUMP, Cause.OLDER_SAVE, Cause.LARGE_SAVE, Cause.TOOL)
+    (
+        Cause.DATA,
+        Cause.HIDDEN,
+        Cause.LOGIN,
+        Cause.CORE_DUMP,
+        Cause.OLDER_SAVE,
+        Cause.LARGE_SAVE,
+        Cause.INPUT,
+        Cause.TOOL,
+    )
 )
 
 

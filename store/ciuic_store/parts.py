@@ -27,6 +27,7 @@ from ciuic.protocol.records import CheckpointId
 from ciuic_store.backends.base import StoreRejectedError
 from ciuic_store.backends.transfers import MemoryReader
 from ciuic_store.manifest import DamagedCheckpointError, ShardRecord, describe_newer_format, list_blocks
+from ciuic_store.omissions import Omission
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import ShardObject
 from ciuic_store.volume_watch import watch_volume
@@ -153,6 +154,8 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_
     directory."""
     is_early: bool = False
     """Whether such a file is unchanged since before the first step."""
+    is_input: bool = False
+    """Whether it is also outside the output directory, and has no later file beside it. It is then not published."""
 
     def is_start_of(self, path: Path | str, present: FileVersion | None) -> bool:
         """Return whether a file, whose version is `present`, is this one with more bytes appended."""
@@ -204,10 +207,25 @@ def mask_numbers(name: str) -> str:
     return re.sub(r"\d+", "#", name)
 
 
+class Places(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What an index says about its found files. Paths are absolute."""
+
+    working_directory: str = ""
+    signatures: dict[str, str] = {}
+    """The signature of each place outside the directories that has such files. A restore trusts no other."""
+    incomplete: tuple[str, ...] = ()
+    """The directories whose data was left out, and what may be half a download. These are stored, but not restored."""
+    omitted: tuple[Omission, ...] = ()
+    first_attempt: int = 0
+    """The attempt in which a new pod has started without the files of the pod before it, or 0 if none has."""
+    has_stepped: bool = False
+    """Whether the command has trained in this pod or an earlier one. Otherwise, its files may yet turn out as data."""
+
+
 class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """The files that one pod contributes to a checkpoint.
 
-    Paths are relative to `root`. Those in the directories of earlier stages or elsewhere in `workspace` are absolute.
+    Paths are relative to `root`. Those elsewhere are absolute, and `root` is empty if there is no directory.
     """
 
     checkpoint: CheckpointId
@@ -271,6 +289,7 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The same for each uploaded file that the script has deleted."""
     unused: tuple[str, ...] = ()
     """The directories that must be empty again if the script starts without a save."""
+    places: Places | None = None
     is_final: bool = False
     """Whether this is the update that was stored after the last process of its attempt had ended."""
     final_attempt: int = 0
@@ -284,6 +303,13 @@ class CheckpointPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     @property
     def script_files(self) -> dict[str, FileEntry]:
         return {name: entry for name, entry in self.files.items() if entry.role is not FileRole.STATE}
+
+    def is_outside(self, name: str) -> bool:
+        """Return whether a file was found outside the checkpoint directories and the workspace."""
+        if not name.startswith("/") or not self.files[name].is_found:
+            return False
+        is_in_top = "/" in self.signed_directories and name.rfind("/") == 0
+        return not is_in_top and not any(name.startswith(f"{directory}/") for directory in self.signed_directories)
 
     def get_path(self, name: str) -> str:
         """Return the absolute path that a file had in the pod that stored it."""
@@ -357,6 +383,7 @@ def decode_part(index: bytes) -> CheckpointPart:
     if any(not Path(name).parts for name in part.files):
         raise DamagedCheckpointError("one of its files has no name")
     texts = [part.root, part.name, *part.files, *part.saves, *(entry.version.link for entry in part.files.values())]
+    texts += part.places.signatures if part.places else ()
     texts += [*part.directories, *(stage.directory or "" for stage in part.stages)]
     if any("\0" in text for text in texts) or any("/" in stage.identity for stage in part.stages):
         raise DamagedCheckpointError("its file index has an invalid name")

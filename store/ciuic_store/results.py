@@ -90,6 +90,7 @@ def select_results(files: Sequence[VersionFile], taken: Collection[str] = ()) ->
         omitted.add(cause, *sorted({file.name for file in candidates} - {file.name for file in kept}))
         return kept
 
+    files = keep(files, [file for file in files if not file.entry.is_input], Cause.INPUT)
     files = keep(files, _drop_tools(files), Cause.TOOL)
     files = keep(files, [f for f in files if not credential_files.has_credential_name(f.name)], Cause.CREDENTIAL)
     selected, large, omitted_save_bytes = _select_saves(files, omitted)

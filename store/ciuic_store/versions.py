@@ -7,7 +7,7 @@ import itertools
 import posixpath
 import re
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -18,7 +18,7 @@ from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.locations import Location, StoredFile
 from ciuic_store.manifest import DamagedCheckpointError, Manifest
 from ciuic_store.omissions import Omissions
-from ciuic_store.parts import CheckpointPart, FileEntry, FileRole
+from ciuic_store.parts import CheckpointPart, FileEntry, FileRole, Places
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.repository.chunks import CHUNK_NAME
 from ciuic_store.repository.updates import UpdateKey
@@ -34,7 +34,9 @@ class Version:
     parts: dict[int, Location] = field(default_factory=dict)
     """The newest index of each pod, by slot. It is empty if the script has stored nothing."""
     results: dict[int, Location] = field(default_factory=dict)
-    """The index of the files that each slot has left outside its directories. Its `workspace` is the command's."""
+    """Each slot's index of results, if the run has such indexes. Its `workspace` is the command's."""
+    earlier: list[tuple[int, Location]] = field(default_factory=list)
+    """The slot and the last update of each pod whose found files no later pod has got back, the newest first."""
     omitted: Omissions = field(default_factory=Omissions)
     """The files that the pods have not stored."""
     attempt: int = 0
@@ -105,6 +107,12 @@ def open_newest_version(
         nodes = version.parts[newest].part.nodes
         version.attempt = writers[newest]
         version.parts = {slot: location for slot, location in version.parts.items() if location.part.nodes == nodes}
+    for slot, location in version.parts.items():
+        version.omitted.extend(location.part.places.omitted if location.part.places else ())
+        for earlier in _open_earlier_pods(run, updates.get(slot, ()), location.part, version, is_needed):
+            version.earlier.append((slot, earlier))
+            file_count += len(earlier.part.files)
+            _check_file_count(file_count, max_files)
     for slot, key in sorted(run.updates.find_results(attempts).items()):
         try:
             location = run.updates.read_update(key, is_needed)
@@ -122,6 +130,30 @@ def open_newest_version(
         except DamagedCheckpointError as error:
             version.problems.append(f"the results of pod {slot} are damaged: {error}")
     return version
+
+
+def _open_earlier_pods(
+    run: CheckpointRepository,
+    newest_first: Sequence[UpdateKey],
+    newest: CheckpointPart,
+    version: Version,
+    is_needed: Callable[[], bool],
+) -> Iterator[Location]:
+    """Yield the last update of each pod that a clean one has replaced, unless its files have proved to be inputs."""
+    places = newest.places or Places()
+    first_attempt = places.first_attempt
+    for update in newest_first:
+        if update.attempt >= first_attempt:
+            continue
+        try:
+            location = run.updates.read_update(update, is_needed)
+            _check_chunks(location.part, version)
+        except (DamagedCheckpointError, ObjectNotFoundError):  # Retention deletes what followed a checkpoint.
+            continue
+        earlier = location.part.places or Places()
+        first_attempt = min(update.attempt, earlier.first_attempt)
+        if earlier.has_stepped or not places.has_stepped:
+            yield location
 
 
 def _check_file_count(count: int, max_files: int) -> None:
@@ -208,6 +240,8 @@ def merge_parts(version: Version) -> list[VersionFile]:
         part = location.part
         bases = _list_bases(part)
         for name, entry in part.script_files.items():
+            if part.is_outside(name):
+                continue
             path = part.get_path(name)
             files = volumes.setdefault(min(part.slots) if _is_shared(part, path) else slot, {})
             if path not in files or entry.version.modified_ns > files[path].entry.version.modified_ns:
@@ -237,25 +271,30 @@ def _add_results(merged: dict[str, VersionFile], version: Version) -> None:
     bases = _list_bases(version.parts[min(version.parts)].part) if version.parts else ()
     first_by_path = {file.location.part.get_path(file.stored_name): file for file in reversed(merged.values())}
     directories = {parent for name in merged for parent in _list_parents(name)}
-    earlier_names = set()
+    earlier_slots: dict[str, int] = {}
+    results = _order_results(version)
+    paths = {*first_by_path, *(item.location.part.get_path(item.stored_name) for item in results)}
+    targets = paths.union(*map(_list_parents, paths))
 
     def is_taken(name: str) -> bool:
         return name in merged or name in directories or any(parent in merged for parent in _list_parents(name))
 
-    for is_earlier, slot, stored_name in _order_results(version):
-        location = version.results[slot]
-        path = location.part.get_path(stored_name)
-        own_bases = (*bases, location.part.workspace)
+    for is_earlier, slot, location, stored_name in results:
+        part = location.part
+        path = part.get_path(stored_name)
+        working_directory = part.places.working_directory if part.places else part.workspace
+        own_bases = (*bases, working_directory)
         name = _shorten(path, own_bases)
-        if link := location.part.files[stored_name].version.link:
-            target = _shorten(posixpath.normpath(posixpath.join(posixpath.dirname(path), link)), own_bases)
-            link = posixpath.relpath(f"/{target}", posixpath.dirname(f"/{name}"))
+        link = part.files[stored_name].version.link
+        if link and (target := posixpath.normpath(posixpath.join(posixpath.dirname(path), link))) in targets:
+            link = posixpath.relpath(f"/{_shorten(target, own_bases)}", posixpath.dirname(f"/{name}"))
         file = VersionFile(name, location, stored_name, link)
-        if (first := first_by_path.get(path) or first_by_path.get(stored_name)) is not None:
+        relative = path.removeprefix(f"{working_directory}/")
+        if (first := first_by_path.get(path) or first_by_path.get(relative)) is not None:
             if _summarize_content(first) == _summarize_content(file):
                 continue
             name = f"pod-{slot}/{first.name}"
-            if is_earlier and first.name not in earlier_names:
+            if is_earlier and earlier_slots.get(first.name, slot) == slot:
                 kept_name = name_earlier_version(name if slot else first.name, file.entry)
                 if kept_name is None:
                     continue
@@ -265,10 +304,10 @@ def _add_results(merged: dict[str, VersionFile], version: Version) -> None:
         free_names = (f"{'_' * length}/{name}" for length in itertools.count(1))
         name = next(itertools.filterfalse(is_taken, itertools.chain([name], free_names)))
         merged[name] = file._replace(name=name)
-        first_by_path.setdefault(stored_name, merged[name])
+        first_by_path.setdefault(relative, merged[name])
         directories.update(_list_parents(name))
         if is_earlier:
-            earlier_names.add(name)
+            earlier_slots[name] = slot
 
 
 def is_model_file(name: str) -> bool:
@@ -290,17 +329,33 @@ def name_earlier_version(name: str, entry: FileEntry) -> str | None:
     return posixpath.join(directory, f"attempt-{attempt}", base)
 
 
-def _order_results(version: Version) -> list[tuple[bool, int, str]]:
-    """Return whether each result is from an earlier pod, its slot and its stored name, in order of precedence.
+class _Result(NamedTuple):
+    is_earlier: bool
+    """Whether it is from a pod that another one has replaced."""
+    slot: int
+    location: Location
+    stored_name: str
+
+
+def _order_results(version: Version) -> list[_Result]:
+    """Return the files outside the directories, and the found files of earlier pods, in order of precedence.
 
     What an earlier pod has written keeps its name only if no present one has that path.
     """
-    results = []
+    results: list[_Result] = []
+    for slot, location in version.parts.items():
+        results += (
+            _Result(False, slot, location, name) for name in filter(location.part.is_outside, location.part.files)
+        )
+    for slot, location in version.earlier:
+        results += (
+            _Result(True, slot, location, name) for name, entry in location.part.files.items() if entry.is_found
+        )
     for slot, location in version.results.items():
         is_outdated = location.part.checkpoint.attempt < version.attempt
-        for name, entry in location.part.files.items():
-            results.append((is_outdated or entry.role is FileRole.OLDER_SAVE, slot, name))
-    return sorted(results)
+        for name, entry in sorted(location.part.files.items()):
+            results.append(_Result(is_outdated or entry.role is FileRole.OLDER_SAVE, slot, location, name))
+    return sorted(results, key=lambda result: result[:2])
 
 
 def _list_parents(name: str) -> list[str]:

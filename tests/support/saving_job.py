@@ -48,6 +48,7 @@ def create_source(
     slot: int = 0,
     group: PodGroup | None = None,
     inputs: Mapping[str, str] = {},
+    working_directory: Path = Path(os.devnull),
 ) -> ScriptSource:
     """`storage` keeps the automatic saves, or is a directory for them."""
     if isinstance(storage, Path):
@@ -67,6 +68,8 @@ def create_source(
         on_saved=lambda: None,
         on_work=lambda: None,
         periods=PeriodLog(Path(os.devnull, "periods.json")),
+        working_directory=config.working_directory or str(working_directory),
+        own_directories=[working_directory.with_name("scratch")],
     )
 
 
@@ -155,7 +158,7 @@ class Pod:
                 inputs[str(self.workspace / name)] = text
         self.config = agent_config(**settings | job.settings)
         run = job.run if self.config.store else None
-        self.saves = create_source(self.config, run, job.base / "agent", group=self.group, inputs=inputs)
+        self.saves = create_source(self.config, run, job.base / "agent", 0, self.group, inputs, working_directory=root)
 
     @property
     def watcher(self) -> Watcher:
@@ -183,6 +186,7 @@ class SavingJob:
 
         With `upload_files`, each pod has a workspace with these files. A shared or lasting disk outlives its pods.
         With `is_discovered`, the job has no `checkpoint.directory`, and learns the directory from `report_directory`.
+        A pod's `root` is then its working directory.
         """
         self.is_discovered = is_discovered
         self.is_lasting = is_lasting or is_shared

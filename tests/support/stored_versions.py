@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from ciuic.protocol.records import CheckpointId
@@ -56,9 +57,11 @@ def store_update(
 def store_results(
     run: CheckpointRepository, files: Files, attempt: int = 1, slot: int = 0, omitted: tuple[Omission, ...] = ()
 ) -> None:
-    """Store the files, by absolute path, that a command in /work has left outside its directories."""
+    """Store an index of results, as stored runs have them, for a command in /work. The files have absolute paths."""
     part = store_files(run, files, CheckpointId(0, attempt), slot, root="/work", workspace="/work")
-    run.updates.put_results(attempt, slot, part, StoredOmissions(omitted))
+    stem = run.updates._layout.get_key("mirror", run.updates._layout.get_name(attempt), str(slot))
+    run.updates._store.put(f"{stem}.omitted.json", msgspec.json.encode(StoredOmissions(omitted)))
+    run.updates._store.put(f"{stem}.results.json", msgspec.json.encode(part))
 
 
 def store_checkpoint(run: CheckpointRepository, step: int, *pods: Files, attempt: int = 1, **fields: Any) -> None:

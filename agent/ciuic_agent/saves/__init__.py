@@ -7,7 +7,8 @@ mirrored. `source.py` is the entry point, and `attempt.py` runs these packages f
 - `watch/` makes a checkpoint of each complete save. Updates store the other changes between two saves, and the
   directories as the last process has left them.
 - `requested/` has the script save before a stop and automatically.
-- `results/` stores the other files that the command has written, once it has ended.
+
+`publication.py` copies the results of a completed job to `results/`.
 
 The other modules serve several of them. `disk.py` lists the directories, `processes.py` reads what the hook reports,
 and `staging.py` holds a part until it is uploaded. `patterns.py` and `exclusions.py` judge paths, and `named_paths.py`

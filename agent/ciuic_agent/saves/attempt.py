@@ -18,8 +18,7 @@ from ciuic.protocol.variables import DIRECTORY_ENV, RESUME_ENV, build_resume_var
 from ciuic_agent.checkpoints.source import FAILURES, Ending
 from ciuic_agent.peers.group import MAX_REQUESTS_PER_SECOND, PodGroup
 from ciuic_agent.saves.disk import MAX_FILES, UNKNOWN_VOLUME, is_awaited
-from ciuic_agent.saves.patterns import Declarations
-from ciuic_agent.saves.periods import PeriodLog
+from ciuic_agent.saves.patterns import Declarations, name_files
 from ciuic_agent.saves.processes import ProcessObserver
 from ciuic_agent.saves.restore.joint import JointRestore
 from ciuic_agent.saves.restore.observer import ResumeObserver
@@ -35,6 +34,7 @@ from ciuic_agent.saves.watch.coordinator import (
     WatcherEndpoint,
 )
 from ciuic_agent.saves.watch.databases import BACKUP_PAUSE_FACTOR, BACKUP_SECONDS
+from ciuic_agent.saves.watch.found_files import FoundFiles
 from ciuic_agent.saves.watch.parts import LARGE_MIRROR_BYTES
 from ciuic_agent.saves.watch.unprotected import UnprotectedSaves
 from ciuic_agent.saves.watch.watcher import Watcher
@@ -58,7 +58,6 @@ PEER_WAIT_SECONDS = 3.0
 HOLD_SECONDS = 3600.0
 ORIGINAL_SECONDS = 5.0
 UPDATE_SECONDS = 20.0
-MAX_NAMED_FILES = 3
 MAX_NAME_CHARACTERS = 60
 MAX_MISSED_SAVES = 5
 
@@ -115,7 +114,7 @@ class Attempt:
         config: AgentConfig,
         restore: JointRestore,
         group: PodGroup,
-        periods: PeriodLog,
+        found: FoundFiles,
         *,
         has_automatic_save: Callable[[int], bool],
         expects_peers: Callable[[], bool],
@@ -131,7 +130,7 @@ class Attempt:
         self._group = group
         self._on_work = on_work
         self._expects_peers = expects_peers
-        self.watcher = watcher = Watcher(config, directive, disk, restore.staging, plan, periods, self.wake)
+        self.watcher = watcher = Watcher(config, directive, disk, restore.staging, plan, found, self.wake)
         self._is_withdrawn = restore.outcome is not None and restore.outcome.is_withdrawn
         self._own = plan if plan and plan.checkpoint else None
         self._loaded = automatic.build_on(self._own) if automatic else self._own
@@ -576,6 +575,7 @@ class Attempt:
             refused_start=self._refused_start,
             needs_new_seed=any(record.needs_new_seed for record in processes.observations),
             unprotected_save=self._find_unprotected_save(processes),
+            omitted_results=watcher.found.omitted_text if watcher.ending is not None else "",
             has_no_outputs=self.has_left_nothing,
         )
 
@@ -648,7 +648,7 @@ class Attempt:
         if self._disk.skipped:
             cause = f"{name_files(sorted(self._disk.skipped))} is not stored, because the limit is {MAX_FILES:,} files."
             findings.append(Finding(cause, f"If you need it, pack its files into archives. Otherwise {exclude_it}"))
-        findings += watcher.outputs.findings
+        findings += watcher.found.findings
         if watcher.large_directory:
             cause = (
                 f"More than {format_bytes(LARGE_MIRROR_BYTES)} besides the saves is stored for a pod, and a new pod"
@@ -691,8 +691,3 @@ def check_later_saves(part: CheckpointPart, count: int, room_bytes: int, has_lim
         f" {more_room}."
     )
     return [Finding(cause, remedy)]
-
-
-def name_files(paths: Sequence[str]) -> str:
-    names = ", ".join(paths[:MAX_NAMED_FILES])
-    return f"{names} and {len(paths) - MAX_NAMED_FILES} more" if len(paths) > MAX_NAMED_FILES else names

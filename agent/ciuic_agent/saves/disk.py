@@ -2,9 +2,9 @@
 
 `checkpoint.directory` belongs to the job, and so does a stage's directory that was empty. Any other *discovered*
 directory may be a whole team's volume, so only the paths in it that the script's processes have written are ever
-listed, and in a plain loop's output directory those that `watch/outputs.py` adds. The *workspace* of a job with
-`spec.code` belongs to the job too, except for other mounts. It is on each pod's own disk, and may contain the
-checkpoint directories.
+listed. The *workspace* of a job with `spec.code` belongs to the job too, except for other mounts. It is on each pod's
+own disk, and may contain the checkpoint directories. On that disk, `watch/found_files.py` adds the command's other
+files, also *outside* all of these roots.
 
 Beside each directory, the job has a hidden one:
 
@@ -28,7 +28,7 @@ import threading
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -44,7 +44,14 @@ from ciuic_agent.host import get_host
 from ciuic_agent.interpreter import get_ready_marker
 from ciuic_agent.ranks.caches import list_own_caches
 from ciuic_agent.saves.file_policy import Evidence
-from ciuic_agent.saves.patterns import find_container, find_match, is_top_level, is_within, is_within_any
+from ciuic_agent.saves.patterns import (
+    find_container,
+    find_match,
+    is_top_level,
+    is_within,
+    is_within_any,
+    list_ancestors,
+)
 from ciuic_api.aio.logs import OnceLogger
 from ciuic_api.wire.agent_config import SCRATCH_PATH, AgentConfig
 from ciuic_store.parts import (
@@ -62,8 +69,6 @@ from ciuic_store.volume_watch import watch_volume
 logger = logging.getLogger(__name__)
 
 Record = TypeVar("Record")
-_Filter = Callable[[str, bool], bool]
-"""Gets a path and whether it is a directory, and returns whether a listing leaves it out."""
 UNKNOWN_VOLUME = -1
 MAX_FILES = 200_000
 MAX_WRITTEN = 4096
@@ -77,10 +82,6 @@ _HIDDEN_PREFIXES = (STATE_PREFIX, ".nfs", ".fuse_hidden")
 _CACHE_TAG = "CACHEDIR.TAG"
 _CACHE_SIGNATURE = b"Signature: 8a477f597d28d172789f06886806bc55"
 """See https://bford.info/cachedir/."""
-
-
-def _keep_all(path: str, is_directory: bool) -> bool:
-    return False
 
 
 class FileRecord(NamedTuple):
@@ -134,7 +135,7 @@ class Journal(msgspec.Struct, kw_only=True):
 
 
 @dataclass
-class _Listing:
+class Listing:
     files: dict[str, FileVersion] = field(default_factory=dict)
     modes: dict[str, int] = field(default_factory=dict)
     directories: dict[str, int] = field(default_factory=dict)
@@ -149,7 +150,7 @@ class _Listing:
             self.modes[path] = mode
         return True
 
-    def update(self, other: "_Listing") -> None:
+    def update(self, other: "Listing") -> None:
         self.files |= other.files
         self.modes |= other.modes
         self.directories |= other.directories
@@ -158,9 +159,10 @@ class _Listing:
 class Disk:
     """All methods block and may raise OSError. Use them within `access`."""
 
-    def __init__(self, config: AgentConfig, slot: int, inputs: Mapping[str, str]) -> None:
-        """`inputs` has the digest of each uploaded file in the workspace."""
+    def __init__(self, config: AgentConfig, slot: int, inputs: Mapping[str, str], scratch_dir: Path) -> None:
+        """`inputs` has the digest of each uploaded file in the workspace. `scratch_dir` belongs to the agent."""
         self.inputs = inputs
+        self.scratch_dir = scratch_dir
         self._input_count = 0
         self._input_directories: set[str] = set()
         self.workspace = os.path.realpath(config.working_directory) if config.working_directory else ""
@@ -181,10 +183,13 @@ class Disk:
         """The files that have changed during earlier attempts. On a disk that outlives the pod, that is no evidence."""
         self.output_directories: set[str] = set()
         """The roots that are a plain loop's output directory. See `watch/outputs.py`."""
-        self.outputs: set[str] = set()
-        """The files and subdirectories that the command has written in those, besides its saves."""
-        self.is_no_output: _Filter = _keep_all
-        """Tells which paths below these are left out."""
+        self.places: set[str] = set()
+        self.found = Listing()
+        """Where the command's other files are looked for, and the result. See `watch/found_files.py`."""
+        self.is_new = True
+        """Whether this agent has yet to complete a restore."""
+        self.saves: Collection[str] = ()
+        """The paths that the hook has reported, to which no limit applies."""
         self.modes: dict[str, int] = {}
         self.directories: dict[str, int] = {}
         """These two have the permission bits from the last `list_files`. Files with DEFAULT_MODE are left out."""
@@ -316,15 +321,26 @@ class Disk:
         """Return the checkpoint directory that contains a path, or else the workspace if that does."""
         return _find_root(path, self.list_roots())
 
+    def find_place(self, path: str) -> str | None:
+        """Return the root that contains a path, or else the innermost of the `places`."""
+        place = self.find_root(path) or find_container(path, self.places)
+        return place or ("/" if "/" in self.places and is_top_level(path) else None)
+
+    def is_outside(self, path: str) -> bool:
+        """Return whether a path is in one of the `places`, and in no root."""
+        return bool(self.places) and self.find_root(path) is None and self.find_place(path) is not None
+
     def is_persistent(self, path: str) -> bool:
         """Return whether a path is on a disk that outlives the pod."""
         return any(is_within(path, mount.rstrip("/")) for mount in self._config.persistent_paths)
 
     def is_apart(self, path: str) -> bool:
-        """Return whether a path is in the workspace, and that is on another disk than the checkpoint directory.
+        """Return whether a path is outside all roots, or in a workspace on another disk than the checkpoint directory.
 
         With `/data/output` on a shared volume, each pod still has its own `/workspace/train.log`, and loses it alone.
         """
+        if self.is_outside(path):
+            return True
         if not self.workspace or not self.root or self._find_directory(path) is not None:
             return False
         return self.is_persistent(self.root) or not is_within(self.root, self.workspace)
@@ -336,9 +352,10 @@ class Disk:
 
     def get_own_dir(self, path: str) -> Path:
         """Return this pod's hidden directory on the volume of a path."""
-        return find_state_dir(self.find_root(path) or self.home or self.workspace, self._config.job_uid) / str(
-            self.slot
-        )
+        home = self.home or self.workspace
+        if self.is_outside(path) and (not home or self.is_persistent(home)):
+            return self.scratch_dir
+        return find_state_dir(self.find_root(path) or home, self._config.job_uid) / str(self.slot)
 
     def shorten(self, path: str) -> str:
         """Return the name by which all pods know a path, even if their roots differ."""
@@ -369,8 +386,9 @@ class Disk:
         tops = [root for root, is_whole in self.journal.roots.items() if is_whole]
         if self.workspace and not is_within_any(self.workspace, tops):
             tops.append(self.workspace)
-        listing = self._list(*self.outputs - self.skipped, is_left_out=self.is_no_output)
-        listing.update(self._list(*tops, *self.journal.written))
+        listing = self._list(*tops, *self.journal.written)
+        listing.update(self._list(*(save for save in self.saves if find_container(save, self.skipped))))
+        listing.update(self.found)
         self.modes = listing.modes
         self.directories = listing.directories
         return listing.files
@@ -378,17 +396,17 @@ class Disk:
     def list_below(self, *tops: str) -> dict[str, FileVersion]:
         return self._list(*tops).files
 
-    def _list(self, *tops: str, is_left_out: _Filter = _keep_all) -> _Listing:
-        listing = _Listing()
+    def _list(self, *tops: str) -> Listing:
+        listing = Listing()
         for top in tops:
             root = self.find_root(top)
             if root is not None and (top == root or not self.is_excluded(root, top)) and not listing.add_file(top):
-                listing.update(self._walk(root, top, is_left_out))
+                listing.update(self._walk(root, top) if top not in self.skipped else Listing())
         return listing
 
-    def _walk(self, root: str, top: str, is_left_out: _Filter = _keep_all) -> _Listing:
-        """List a directory. If it has too many files, give up on the subdirectory that has most of them."""
-        listing = _Listing()
+    def _walk(self, root: str, top: str) -> Listing:
+        """List a directory. If it has too many files, give up on the largest subdirectory without a save."""
+        listing = Listing()
         pending = [top]
         counts: dict[str, int] = {}
         total = 0
@@ -403,28 +421,28 @@ class Disk:
             counts[parent] = len(entries)
             total += len(entries)
             if total > MAX_FILES:
-                crowded = find_largest_directory(top, counts)
-                if crowded == top and top not in self.outputs:
+                with_saves = list_ancestors(self.saves).union(self.saves)
+                crowded = find_largest_directory(top, counts, with_saves)
+                if crowded == top and top not in with_saves:
                     raise OSError(f"{top} has more than {MAX_FILES:,} files; list most of them in checkpoint.exclude")
+                if crowded == top:  # The files are beside a save, which is then listed on its own.
+                    crowded = max(counts, key=counts.__getitem__)
                 self.skipped.add(crowded)
-                return _Listing() if crowded == top else self._walk(root, top, is_left_out)
+                return Listing() if crowded == top else self._walk(root, top)
             if parent != root:
                 listing.directories[parent] = read_version_and_mode(parent)[1]
             for entry in entries:
                 path = entry.path
                 if path in omitted or self.is_excluded(root, path):
                     continue
-                is_directory = entry.is_dir(follow_symlinks=False)
-                if is_left_out(path, is_directory):
-                    continue
-                if is_directory:
+                if entry.is_dir(follow_symlinks=False):
                     pending.append(path)
                 else:
                     listing.add_file(path)
         return listing
 
-    def is_excluded(self, root: str, path: str) -> bool:
-        """Return whether a path below a root is never stored."""
+    def is_ruled_out(self, root: str, path: str) -> bool:
+        """Return whether a path below a root is the agent's, a cache of it, or in `checkpoint.exclude`."""
         parent, _, name = path.rpartition("/")
         if name.startswith(_HIDDEN_PREFIXES) or path == SCRATCH_PATH or path in self._caches:
             return True
@@ -432,7 +450,11 @@ class Disk:
         if name == "__pycache__" and parent in self._list_input_directories():
             return True
         patterns = self._config.excluded_paths
-        if patterns and find_match(path.removeprefix(f"{root}/"), patterns) is not None:
+        return bool(patterns) and find_match(path.removeprefix(f"{root}/"), patterns) is not None
+
+    def is_excluded(self, root: str, path: str) -> bool:
+        """Return whether a path below a root is never stored."""
+        if self.is_ruled_out(root, path):
             return True
         if path.isascii():
             return False
@@ -497,7 +519,8 @@ class Disk:
             return free_bytes
         if is_exact or time.monotonic() - self._measured_at > USAGE_SECONDS:
             sizes = {}
-            for path in (*self.list_files(), *map(str, self.get_own_dir(self.base).parent.rglob("*"))):
+            files = (path for path in self.list_files() if not self.is_outside(path) or is_within(path, mount))
+            for path in (*files, *map(str, self.get_own_dir(self.base).parent.rglob("*"))):
                 with suppress(FileNotFoundError):
                     status = os.lstat(path)
                     sizes[status.st_ino] = status.st_size
@@ -592,17 +615,19 @@ def _list_directory(directory: str) -> list[os.DirEntry[str]] | None:
     return None
 
 
-def find_largest_directory(top: str, amounts: Mapping[str, int]) -> str:
+def find_largest_directory(top: str, amounts: Mapping[str, int], spared: Container[str] = ()) -> str:
     """Return where most files or bytes below `top` are. `amounts` has those that are directly in each directory.
 
     This is the largest subdirectory, or one within it that has more than half of that. It is `top` if none is larger.
+    The `spared` directories are not chosen.
     """
     totals = Counter[str]()
     for directory, amount in amounts.items():
         while directory != top:
-            totals[directory] += amount
+            totals[directory] += amount * (directory not in spared)
             directory = directory.rpartition("/")[0]
-    if not totals or max(totals.values()) <= amounts.get(top, 0):
+    own = (amount for directory, amount in amounts.items() if directory == top or directory in spared)
+    if not totals or max(totals.values()) <= max(own, default=0):
         return top
     largest = max(totals, key=lambda directory: (totals[directory], -len(directory)))
     inner = [path for path, total in totals.items() if is_within(path, largest) and 2 * total > totals[largest]]
@@ -653,12 +678,16 @@ def keep_directory_time(directory: Path) -> Iterator[None]:
 
 
 def move_file(source: Path, target: Path) -> None:
-    """Rename a file, or copy and delete it on a mount that cannot rename."""
+    """Rename a file, or copy and delete it between mounts, or on one that cannot rename."""
     target.parent.mkdir(parents=True, exist_ok=True)
     try:
         source.replace(target)
     except FileNotFoundError:
         raise
     except OSError:
-        copy_file(source, target)
+        if source.is_symlink():
+            target.unlink(missing_ok=True)
+            target.symlink_to(source.readlink())
+        else:
+            copy_file(source, target)
         source.unlink()

@@ -7,7 +7,6 @@ All functions block.
 import os
 import re
 import stat
-from collections.abc import Container
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -47,24 +46,26 @@ def list_caches() -> frozenset[str]:
 
 
 def list_foreign_paths() -> frozenset[str]:
-    """Return the mount points and the caches. Pass them to `is_skipped_directory`."""
+    """Return the mount points and the caches."""
     return list_caches() | {mount.mountpoint for mount in psutil.disk_partitions(all=True)}
 
 
-def is_skipped_directory(path: str, foreign_paths: Container[str]) -> bool:
-    """Return whether a subdirectory is hidden, a cache, a Python environment or another mount."""
-    return Path(path).name.startswith(".") or _is_tool_directory(path, foreign_paths)
+def is_hidden_directory(top: str, path: str) -> bool:
+    """Return whether a directory below `top` is hidden. A clone that the command has made needs its `.git`."""
+    parent, _, name = path.rpartition("/")
+    return name.startswith(".") and (name != ".git" or parent == top)
 
 
 def is_within_tool_directory(path: str) -> bool:
     """Return whether a path is in a cache or a Python environment. A command may name one, as in `--cache_dir`."""
     caches = list_caches()
-    return any(_is_tool_directory(str(parent), caches) for parent in (Path(path), *Path(path).parents[:-1]))
+    return any(parent in caches or is_tool_directory(parent) for parent in map(str, (path, *Path(path).parents[:-1])))
 
 
-def _is_tool_directory(path: str, known_paths: Container[str]) -> bool:
+def is_tool_directory(path: str) -> bool:
+    """Return whether a directory is a cache or a Python environment, by its name or its contents."""
     name = path.rpartition("/")[2]
-    if path in known_paths or name in _TOOL_DIRECTORIES or name.startswith(_TOOL_PREFIXES):
+    if name in _TOOL_DIRECTORIES or name.startswith(_TOOL_PREFIXES):
         return True
     marks = [mark for mark in (*_ENVIRONMENT_MARKS, "CACHEDIR.TAG") if os.path.lexists(f"{path}/{mark}")]
     return any(mark in _ENVIRONMENT_MARKS for mark in marks) or is_cache(path, marks)

@@ -1,12 +1,13 @@
 """Matches paths against the patterns of the user and the adapters. No other name has a meaning."""
 
 import re
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from fnmatch import fnmatchcase
 
 from ciuic.hook.adapters import ADAPTERS, pytorch
 
 DEFAULT_MARKER = ".complete"
+MAX_NAMED_FILES = 3
 _POINTER_FILES = re.compile("|".join(adapter.pointer_files for adapter in ADAPTERS if adapter.pointer_files))
 
 
@@ -95,6 +96,11 @@ def list_ancestors(paths: Iterable[str]) -> set[str]:
 def list_numbers(names: Iterable[str]) -> list[int]:
     """Return the numbers in declared names."""
     return [int(digits) for name in names for digits in re.findall(r"\d{1,15}", name)]
+
+
+def name_files(paths: Sequence[str]) -> str:
+    names = ", ".join(paths[:MAX_NAMED_FILES])
+    return f"{names} and {len(paths) - MAX_NAMED_FILES} more" if len(paths) > MAX_NAMED_FILES else names
 
 
 class Declarations:

@@ -19,9 +19,6 @@ from ciuic.ipc.attempt_directory import Fact
 from ciuic_agent.saves.disk import read_record
 from ciuic_api.wire.messages import Directive
 
-MAX_EARLY_BYTES = 256 * 1024**2
-"""More early files than this are taken for data, which a new pod downloads again."""
-
 
 class Period(NamedTuple):
     """One attempt in this pod, which lasts until the next begins. The times are from the clock of the file systems."""

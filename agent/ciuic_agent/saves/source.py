@@ -7,8 +7,7 @@ Lifecycle of an attempt:
 3. While the ranks run, `attempt.py` takes checkpoints. The uploader stores each pod's part, and between two checkpoints
    an *update* of it with the logs, results and deletions since. An update is no progress.
 4. When the last process has ended, a final update has the directories as they are. A pod that leaves waits for its
-   upload. A restart in the same pod does not, and cancels it. The same holds for the results that follow it; see
-   `results/`.
+   upload. A restart in the same pod does not, and cancels it.
 
 The event loop only reads attributes, which are replaced as a whole. It never takes the lock, since a volume can block.
 """
@@ -16,8 +15,9 @@ The event loop only reads attributes, which are replaced as a whole. It never ta
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -34,16 +34,17 @@ from ciuic_agent.checkpoints.source import (
     finishing_upload,
 )
 from ciuic_agent.peers.group import PodGroup
-from ciuic_agent.saves.attempt import MAX_NAMED_FILES, UPDATE_SECONDS, Attempt, name_files
+from ciuic_agent.saves.attempt import UPDATE_SECONDS, Attempt
 from ciuic_agent.saves.backlog import UPDATE_BYTES, Backlog, choose_commit_bytes, follow_backlog, list_deferrable
 from ciuic_agent.saves.disk import Disk, find_state_dir
+from ciuic_agent.saves.patterns import MAX_NAMED_FILES, name_files
 from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.requested.collector import Collector
 from ciuic_agent.saves.requested.requests import SaveRequester
 from ciuic_agent.saves.restore.joint import JointRestore
 from ciuic_agent.saves.restore.plan import build_plan, open_stored
-from ciuic_agent.saves.results.upload import ResultUpload
 from ciuic_agent.saves.staging import FINAL_UPDATE, StagingArea
+from ciuic_agent.saves.watch.found_files import FoundFiles
 from ciuic_agent.saves.watch.watcher import Watcher
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
@@ -56,6 +57,7 @@ from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import DamagedCheckpointError
 from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileChangedError, LocalPart
 from ciuic_store.repository import CheckpointRepository
+from ciuic_store.repository.chunks import RESULT_MARK
 from ciuic_store.snapshots.memory_tier import SnapshotNotFoundError
 from ciuic_store.tiers import PartHolder, ShardObject, Tiers, list_snapshots
 
@@ -91,16 +93,21 @@ class ScriptSource(CheckpointSource):
         on_saved: Callable[[], None],
         on_work: Callable[[], None],
         periods: PeriodLog,
-        results: ResultUpload | None = None,
+        working_directory: str,
+        own_directories: Sequence[Path],
     ) -> None:
         """Worker threads call `on_saved` when there is a new part for the peer, and `on_work` when there is more to
-        upload."""
+        upload.
+
+        The command runs in `working_directory`. `own_directories` are the agent's, the one for scratch files first.
+        """
         super().__init__(self._find_tiers, get_replica_tiers)
         self._config = config
         self._repository = repository
         self._group = group
         self._periods = periods
-        self._results = results
+        self._working_directory = working_directory
+        self._own_directories = own_directories
         self._storage = storage
         self._requester = requester
         self._get_slot = get_slot
@@ -110,8 +117,7 @@ class ScriptSource(CheckpointSource):
         self._collector: Collector | None = None
         self._automatic_writers: dict[Upload, ChunkWriter] = {}
         self._deferred_upload: tuple[CheckpointId, float] | None = None
-        self._disk = Disk(config, SPARE, inputs)
-        self.staging = StagingArea(self._disk, has_store=repository is not None)
+        self._take_slot(SPARE, inputs)
         self._shared: tuple[CheckpointId, ...] = ()
         """In a spare, the checkpoints of which its volume has the parts of all slots."""
         self._restore: JointRestore | None = None
@@ -121,7 +127,7 @@ class ScriptSource(CheckpointSource):
         self._writer = ChunkWriter(repository) if repository else None
         self._update_chunks: set[str] = set()
         """The chunks that only the last update has."""
-        self._stored_files: tuple[object, ...] = NO_CHECKPOINT, {}, {}, {}
+        self._stored_files: tuple[object, ...] = NO_CHECKPOINT, {}, {}, {}, None
         """The `_list_versions` of the last upload."""
         self._changed: list[list[str]] = []
         """The files that have changed during each of the last uploads."""
@@ -130,6 +136,11 @@ class ScriptSource(CheckpointSource):
         self._uploaded: CheckpointPart | None = None
         self._uploaded_batches: tuple[BatchDigest, ...] = ()
         self._room_findings: tuple[Finding, ...] | None = None
+
+    def _take_slot(self, slot: int, inputs: Mapping[str, str]) -> None:
+        self._disk = disk = Disk(self._config, slot, inputs, self._own_directories[0] / "files")
+        self.staging = StagingArea(disk, has_store=self._repository is not None)
+        self._found = FoundFiles(self._config, disk, self._periods, self._working_directory, self._own_directories)
 
     def _find_tiers(self) -> Tiers:
         slot = self._get_slot()
@@ -188,9 +199,8 @@ class ScriptSource(CheckpointSource):
         """Take over what the slot's previous pod has left, if the volume has outlived it."""
         config = self._config
         if directive.slot != self._disk.slot:
-            self._disk = Disk(config, directive.slot, self._disk.inputs)
+            self._take_slot(directive.slot, self._disk.inputs)
             self._shared = ()
-            self.staging = StagingArea(self._disk, has_store=self._repository is not None)
         home = config.checkpoint_directory or directive.directory
         with self._disk.access():
             if not home and self._disk.workspace and not self._disk.journal.attempt:
@@ -231,7 +241,7 @@ class ScriptSource(CheckpointSource):
         with self._disk.access():
             previous = self._disk.journal.newest
             # A reader that the hook cannot see fails without deferred files, so only a pod's first attempt lacks them.
-            restore.run(may_defer=self.last_started is None)
+            restore.run(may_defer=self.last_started is None, suspect=self._find_suspect_restore())
             if self._disk.host.frees_held_saves and self.last_started is None and restore.base in self.staging.parts:
                 self.staging.hold_again(restore.base)
             if self.last_started is None or previous != restore.base:
@@ -240,7 +250,7 @@ class ScriptSource(CheckpointSource):
                 self._config,
                 restore,
                 self._group,
-                self._periods,
+                self._found,
                 has_automatic_save=self._has_step,
                 expects_peers=self._expects_peers,
                 on_work=self._on_work,
@@ -248,6 +258,14 @@ class ScriptSource(CheckpointSource):
             if attempt.ranges is not None:
                 attempt.ranges.reuse(self.last_started.ranges if self.last_started else None)
             self.attempt = attempt
+
+    def _find_suspect_restore(self) -> str:
+        """Return the token of the restored checkpoint, if the script has failed with it before its first step."""
+        attempt = self.last_started
+        if attempt is None or attempt.restore.plan is None or not (periods := self._periods.read()):
+            return ""
+        has_failed = attempt.watcher.ending is Ending.FAILED and not periods[-1].stepped_ns
+        return attempt.restore.plan.part.token if has_failed else attempt.restore.suspect
 
     def _has_step(self, step: int) -> bool:
         return (collector := self._collector) is not None and collector.has_step(step)
@@ -281,8 +299,6 @@ class ScriptSource(CheckpointSource):
         attempt_dir.mkdir(parents=True, exist_ok=True)
         self._periods.begin(attempt.restore.directive, attempt_dir)
         environ = attempt.start(attempt_dir)
-        if self._results is not None:
-            self._results.begin(attempt, attempt_dir)
         if self._collector is None:
             self._collector = Collector(
                 self._config, attempt, attempt_dir, self._storage, self._requester, self._on_saved
@@ -327,9 +343,10 @@ class ScriptSource(CheckpointSource):
         attempt = self.last_started
         if attempt is None or attempt.watcher.ending is not Ending.SUCCEEDED or self._repository is None:
             return []
-        paths = [self._disk.base] if attempt.final_update else [*attempt.list_unprotected(), *attempt.missing]
-        if self._results is not None and self._results.is_pending:
-            paths.append(self._results.working_directory)
+        paths = [*attempt.list_unprotected(), *attempt.missing]
+        if attempt.final_update:
+            outside = filter(attempt.final_update.is_outside, attempt.final_update.files)
+            paths = [*filter(None, [self._disk.base]), *islice(outside, MAX_NAMED_FILES)]
         return [path for path in paths if not self._disk.is_persistent(path)][:MAX_NAMED_FILES]
 
     def describe_use(self) -> CheckpointUse:
@@ -361,8 +378,7 @@ class ScriptSource(CheckpointSource):
             findings.append(Finding(cause, "See the log of the pod, and copy the files before the pod is deleted."))
         is_stored = self._repository is None or (attempt.finished_token is not None and attempt.final_update is None)
         has_stored_results = attempt.watcher.has_finished and is_stored and not self.list_missing_results()
-        use = replace(attempt.use, findings=tuple(findings), has_stored_results=has_stored_results)
-        return use if self._results is None else self._results.amend(use)
+        return replace(attempt.use, findings=tuple(findings), has_stored_results=has_stored_results)
 
     # --- Uploads ---
 
@@ -398,8 +414,7 @@ class ScriptSource(CheckpointSource):
         return context.slot > 0 or super().may_have_unsaved_checkpoint(context)
 
     def has_final_update(self) -> bool:
-        has_results = self._results is not None and self._results.is_pending
-        return has_results or (self.last_started is not None and self.last_started.final_update is not None)
+        return self.last_started is not None and self.last_started.final_update is not None
 
     def upload(
         self, upload: Upload, put_shard: Callable[[ShardObject | None], None], is_needed: Callable[[], bool]
@@ -488,9 +503,6 @@ class ScriptSource(CheckpointSource):
         self._check_room(attempt)
         self._upload_next_batches()
         final = attempt.final_update
-        if final is None and self._results is not None and self._results.is_pending and is_needed():
-            self._results.upload(is_needed)
-            return True
         update = final or attempt.update
         if update is None or self.staging.list_pending() or not is_needed():
             return False
@@ -526,7 +538,13 @@ class ScriptSource(CheckpointSource):
         if update.is_final:
             writer.forget(attempt.mapped)
             attempt.mapped = set()
-        stored = self._upload_oldest(writer, self.staging.view(update), UPDATE_BYTES, is_needed)
+        # No new pod gets these files back, so no later checkpoint keeps their chunks for `download`.
+        is_only_copy = update.token == NO_CHECKPOINT and update.places is not None
+        writer.mark = RESULT_MARK if is_only_copy else ""
+        try:
+            stored = self._upload_oldest(writer, self.staging.view(update), UPDATE_BYTES, is_needed)
+        finally:
+            writer.mark = ""
         self._repository.updates.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)
         self._stored_files = _list_versions(stored)
         used = stored.list_chunks().keys()
@@ -569,4 +587,4 @@ class ScriptSource(CheckpointSource):
 def _list_versions(part: CheckpointPart) -> tuple[object, ...]:
     """Return what must differ for an update to be worth its upload."""
     files = {name: (entry.version, entry.mode) for name, entry in part.script_files.items()}
-    return part.token, files, part.directories, part.deleted_inputs
+    return part.token, files, part.directories, part.deleted_inputs, part.places

@@ -247,8 +247,8 @@ def _download_version(store: Store, location: RunLocation, attempt: int | None, 
         )
     if not files:
         raise ClientError(
-            f"{location.uri} has no files of a script. They are stored from the checkpoint directory and, when the"
-            " command ends, from its working directory and the paths in its arguments"
+            f"{location.uri} has no files of a script. They are stored from the checkpoint directory, the"
+            " command's working directory and the paths in its arguments"
         )
     if attempt is not None and attempt > version.attempt >= run_start:
         report_warning(f"attempt {attempt} has stored no files")

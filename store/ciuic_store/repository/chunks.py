@@ -18,7 +18,7 @@ from ciuic_store.repository.requests import request_each
 CHUNK_NAME = re.compile(r"\d{1,9}/(?P<step>\d{1,18})\.a(?P<attempt>\d{1,18})\.[\w-]*\.\w+")
 
 RESULT_MARK = "result_"
-"""The random part of a name begins with this if the chunk holds a pod's results. Retention leaves such chunks alone."""
+"""The random part of a name begins with this if the chunk has results without a checkpoint. Retention spares it."""
 
 
 class ChunkStore:
@@ -86,11 +86,6 @@ class ChunkStore:
                 continue
             if not CHUNK_NAME.fullmatch(chunk) or not self._store.has_object(self.get_chunk_key(chunk), size_bytes):
                 yield chunk
-
-    def list_result_chunks(self, slot: int, attempts: range) -> set[str]:
-        """Return the chunks in which a slot has stored results during some attempts."""
-        matches = filter(None, map(CHUNK_NAME.fullmatch, filter(is_result_chunk, self.list_chunks(f"{slot}/"))))
-        return {match[0] for match in matches if int(match["attempt"]) in attempts}
 
     def delete_chunks(self, chunks: Iterable[str]) -> None:
         """Delete chunks without checking whether a checkpoint needs them."""

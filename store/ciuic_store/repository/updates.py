@@ -3,9 +3,8 @@
 Each slot overwrites its update during an attempt, and writes a final one beside it after its last process has ended.
 The contents of the files are in chunks.
 
-A slot's *results* are the files that its command has left elsewhere. They have an index of the same format under
-another name, so that no restore or fork reads it. The slot's newest one replaces all earlier ones of the run. A record
-beside it names what the pod has left out.
+Stored runs may also have an index of each slot's *results*, which are the files that its command has left outside its
+directories. No restore or fork reads it. The slot's newest one counts, and a record beside it names what it lacks.
 """
 
 import re
@@ -55,12 +54,6 @@ class UpdateStore:
         """
         name = f"{slot}.final.json" if part.is_final else f"{slot}.json"
         self._store.put(self._layout.get_key("mirror", self._layout.get_name(attempt), name), msgspec.json.encode(part))
-
-    def put_results(self, attempt: int, slot: int, part: CheckpointPart, omitted: StoredOmissions) -> None:
-        """Store the index of a slot's results. What it lacks is stored first, so that it never looks complete."""
-        stem = self._layout.get_key("mirror", self._layout.get_name(attempt), str(slot))
-        self._store.put(f"{stem}.omitted.json", msgspec.json.encode(omitted))
-        self._store.put(f"{stem}.results.json", msgspec.json.encode(part))
 
     def read_omissions(self, results: UpdateKey) -> StoredOmissions:
         """Return what an index of results lacks. The texts are not trusted. Raises DamagedCheckpointError."""

@@ -1,5 +1,6 @@
-"""Tests that real agents store what a command leaves outside its checkpoint directory."""
+"""Tests that real agents store and restore what a command writes outside its checkpoint directory."""
 
+import shutil
 import string
 import sys
 from pathlib import Path
@@ -13,13 +14,14 @@ from ciuic_store.versions import open_newest_version
 from tests.component.agent.conftest import NewAgent
 from tests.component.agent.directives import has_exited, request_start
 from tests.component.agent.directory_job import FRAMEWORK, Job, send_command
+from tests.support.checkpoint_files import read_tree
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.justified_warnings import HOST_DISK
 from tests.support.stored_versions import read_newest_files
 from tools.processes.s3_server import S3Server
 
 TOKEN = f"hf_{string.ascii_letters[:34]}"
-DOWNLOAD = "Path('data.bin').write_text('downloaded'); time.sleep(0.05)"
+DOWNLOAD = "Path('data.bin').write_text('downloaded'); os.truncate('data.bin', 2 * 10**9); time.sleep(0.05)"
 STEP = "from ciuic import progress; progress.step({})"
 
 
@@ -66,9 +68,10 @@ with checkpoints.exports.writing(final):
     chunks = b"".join(run.chunks.read_chunk(name, range(size)) for name, size in run.chunks.list_chunks().items())
     assert b"downloaded" not in chunks
     assert f"run/.env: {Cause.CREDENTIAL_NAME}" in reports[0].checkpoint_use.omitted_results
-    assert not reports[1].checkpoint_use.omitted_results, "a download deserves no warning"
+    assert not reports[1].checkpoint_use.omitted_results
     omitted = {omission.reason: omission.count for omission in open_newest_version(run).omitted.list_all()}
     assert (omitted[Cause.DATA], omitted[Cause.CREDENTIAL_NAME]) == (2, 1)
+    assert "data.bin" in reports[0].checkpoint_use.findings[0].cause
     warnings = [warning for report in reports for warning in report.warnings if HOST_DISK not in warning.message]
     assert not warnings, "a warning of the agent would fail the job"
 
@@ -91,42 +94,33 @@ async def test_a_reported_save_counts_before_the_first_step_but_brings_no_downlo
     export = "with checkpoints.exports.writing(Path('{0}')): Path('{0}/model.safetensors').write_text('{1}')\n"
     (tmp_path / "early").mkdir()
     await job.execute(export.format(tmp_path / "early", "early"))
-    download = "with open('data.bin', 'wb') as file: file.truncate(2 * 10**9)\ntime.sleep(0.05)"
-    await job.execute(f"{download}; {STEP.format(1)}; save(1); time.sleep(0.05)")
+    await job.execute(f"{DOWNLOAD}; {STEP.format(1)}; save(1); time.sleep(0.05)")
     await job.execute(export.format(".", "late"))
     await end(job, 0)
     assert sum(run.chunks.list_chunks().values()) < 10**7
     assert {b"early", b"late"} <= set(read_newest_files(run).values())
 
 
-async def test_results_outlive_restarts_and_are_never_restored(job: Job, run) -> None:
+async def test_results_come_back_in_a_new_pod_whose_checkpoint_is_on_a_volume(job: Job, run) -> None:
     await job.launch(FRAMEWORK, shared=True, nodes=1)
     await job.execute(f"{STEP.format(1)}; save(1); {write('first', '1')}; {write('log', 'old')}")
     await job.execute(write("lost.key", "x"))
     await job.wait_for_commit("1.a1")
     await end(job, 1)
-    (job.pods[0].directory / "run/lost.key").unlink()  # All pods of this test see one disk.
+    results = job.pods[0].directory / "run"
+    shutil.rmtree(results)  # All pods of this test see one disk.
 
     job.create_pod(0, FRAMEWORK, shared=True, nodes=1)
     await job.stop_ranks()
-    await job.start(CheckpointId(1, 1))
+    await job.start(CheckpointId(1, 1), keep_last=1)
     await job.wait_for_training("{root}/checkpoint-1")
-    assert not (job.pods[0].directory / "run").exists()
-    await job.execute(f"{DOWNLOAD}; {STEP.format(2)}; save(2); {write('second', '2')}; {write('temporary', 'x')}")
+    assert read_tree(results) == {"first": b"1", "log": b"old"}
+    await job.execute(f"os.remove('{results}/first'); {STEP.format(2)}; save(2)")
     await job.wait_for_commit("2.a2")
-    await end(job, 1)
-    assert read_results(run) == {"run/first": b"1", "run/log": b"old", "run/second": b"2", "run/temporary": b"x"}
-
-    await job.stop_ranks()
-    await job.start(CheckpointId(2, 2), keep_last=1)
-    await job.wait_for_training("{root}/checkpoint-2")
-    await job.execute(f"{DOWNLOAD}; {STEP.format(3)}; save(3); {write('log', 'new')}; os.remove('run/temporary')")
-    await job.wait_for_commit("3.a3")
     await end(job, 0)
-    assert read_results(run) == {"run/first": b"1", "run/log": b"new", "run/attempt-1/log": b"old", "run/second": b"2"}
+    assert [content for name, content in read_newest_files(run).items() if "run/" in name] == [b"old"]
     [omission] = open_newest_version(run).omitted.list_unexpected()
     assert omission.count == 1 and omission.names[0].endswith("/run/lost.key")
-    assert "data.bin" not in read_newest_files(run)
 
 
 async def test_a_program_without_steps_keeps_what_it_writes_to_a_path_in_its_arguments(

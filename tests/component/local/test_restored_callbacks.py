@@ -144,3 +144,47 @@ def test_lightning_save_has_what_the_module_changes_after_the_callbacks(tmp_path
     output = run_job(tmp_path, "lightning-steps", 11)
     batches, losses, *_ = read_results(tmp_path)[0]
     assert count_starts(tmp_path, 0) == 1 and batches == losses == 20, output
+
+
+RELOADED = """
+import os, pathlib, sys, time, lightning, torch
+from lightning.pytorch.callbacks import ModelCheckpoint
+
+class Rows(lightning.LightningDataModule):
+    size = 1
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(torch.ones(12, 1), self.size)
+
+class Net(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(1, 1)
+    def training_step(self, batch, index):
+        if self.current_epoch == 3 and pathlib.Path("stop").exists():
+            time.sleep(2), os.remove("stop"), sys.exit(3)
+        if not index:
+            print(len(batch), end=" ", file=open("sizes", "a"))
+        self.log("epochs", float(self.current_epoch))
+        return self.layer(batch).square().mean()
+    def on_train_epoch_end(self):
+        self.trainer.datamodule.size += 1
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+saver = ModelCheckpoint("out", "{epoch}", "epochs", mode="max", save_last=True)
+options = {"logger": False, "enable_progress_bar": False, "reload_dataloaders_every_n_epochs": 2}
+lightning.Trainer(max_epochs=6, callbacks=[saver], **options).fit(Net(), Rows())
+"""
+
+
+@pytest.mark.suite("frameworks")
+def test_moved_run_continues_its_loaders_and_its_ranking(tmp_path: Path) -> None:
+    project, moved = tmp_path / "project", tmp_path / "moved"
+    project.mkdir()
+    (project / "stop").touch()
+    python = str(environments.install("lightning") / "bin/python")
+    command = ("run", "--name", "job", "--max-restarts", "0", "--", python, "-c", RELOADED)
+    assert call(project, *command).returncode == 3
+    job = call(project.rename(moved), *command)
+    assert (moved / "sizes").read_text() == "1 1 3 3 5 5 ", job.stdout
+    assert {path.name for path in (moved / "out").iterdir()} == {"epoch=5.ckpt", "last.ckpt"}, job.stdout

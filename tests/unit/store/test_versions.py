@@ -287,14 +287,14 @@ def test_results_have_no_core_dump_and_no_pickle_or_text_with_a_secret(
 def test_listing_counts_and_names_what_the_pods_have_left_out(run: CheckpointRepository, tmp_path: Path) -> None:
     for slot in (0, 1):
         names = tuple(f"/work/{slot}-{number}" for number in range(MAX_NAMES))
-        omitted = Omission(Cause.LIMIT, 500, names), Omission(Cause.DATA, 7, ("/work/data",), is_expected=True)
+        omitted = Omission(Cause.CROWDED, 500, names), Omission(Cause.DATA, 7, ("/work/data",), is_expected=True)
         store_results(run, {"/work/model": b"m", "/work/.env": b""}, slot=slot, omitted=omitted)
     publish(tmp_path)
     listing = read_listing(tmp_path)
     assert listing["omittedFiles"] == 1001
     summary = [(item["reason"], item["count"], len(item["names"]), item["isExpected"]) for item in listing["omitted"]]
     assert summary == [
-        (Cause.LIMIT, 1000, MAX_NAMES, False),
+        (Cause.CROWDED, 1000, MAX_NAMES, False),
         (Cause.DATA, 14, 1, True),
         (Cause.CREDENTIAL, 1, 1, False),
     ]

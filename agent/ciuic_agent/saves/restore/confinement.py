@@ -11,6 +11,7 @@ Invariants:
   script has reported. The directory `/` stands only for the files that are directly in it.
 - A local run has a key of its own, which a new machine lacks. It may also restore below its project directory, but
   replaces a file only in a signed directory.
+- A found file outside these needs a signed place. Without one, the job starts without the file and says so.
 - It creates a link that leads elsewhere, such as to a base model, only if the script had created the same link.
 - A checkpoint with another directory is refused and kept. It is never skipped, which would silently lose progress.
 """
@@ -27,7 +28,7 @@ from msgspec.structs import replace
 
 from ciuic.ipc.checkpoint_directory import STATE_PREFIX
 from ciuic_agent.checkpoints.source import RestoreRefusedError
-from ciuic_agent.saves.patterns import is_top_level, is_within_any
+from ciuic_agent.saves.patterns import find_container, is_top_level, is_within_any
 from ciuic_agent.saves.restore.plan import RestorePlan
 from ciuic_api.moved_paths import move_path
 from ciuic_store.manifest import DamagedCheckpointError
@@ -56,8 +57,11 @@ class PathSigner:
         return hmac.compare_digest(signature.encode(), self.sign(*paths).encode())
 
     def sign_part(self, part: CheckpointPart, roots: Iterable[str] = ()) -> CheckpointPart:
-        """Sign the watched directories, those of the stages, and all links."""
+        """Sign the watched directories, those of the stages, the places of found files, and all links."""
         directories = {*roots, *(stage.directory for stage in part.stages if stage.directory)}
+        if part.places is not None:
+            signatures = {place: self.sign(place) for place in part.places.signatures}
+            part = replace(part, places=replace(part.places, signatures=signatures))
         return replace(
             part,
             project=self.project,
@@ -91,6 +95,9 @@ def confine_plan(
                 f" in {directory!r:.200}. {advice}"
             )
     roots = [plan.root] if is_automatic else directories
+    if not is_automatic:
+        plan = _confine_found_files(plan, signer, roots)
+        roots = [*roots, *plan.places]
     for path in (plan.name or plan.root, *plan.files):
         if not is_within_any(path, roots) and not ("/" in roots and is_top_level(path)):
             raise DamagedCheckpointError(f"its file {path} is outside the checkpoint")
@@ -103,6 +110,19 @@ def confine_plan(
     if any(file.entry.version.link for file in plan.files.values()):
         return _drop_unsafe_links(plan, signer, roots)
     return plan
+
+
+def _confine_found_files(plan: RestorePlan, signer: PathSigner, roots: Sequence[str]) -> RestorePlan:
+    """Return a plan with its signed places, and without the found files that are in neither these nor the roots."""
+    signed = {item for part in plan.parts.values() if part.places for item in part.places.signatures.items()}
+    places = {place for place, signature in signed if signer.verify(signature, place) and _is_trusted(place, [place])}
+    known = places.union(roots)
+    files = dict(plan.files)
+    for path, file in plan.files.items():
+        if file.is_outside and find_container(path, known) is None and not ("/" in known and is_top_level(path)):
+            del files[path]
+    unsigned = tuple(sorted(plan.files.keys() - files.keys()))
+    return dataclasses.replace(plan, files=files, places=tuple(sorted(places)), unsigned=unsigned)
 
 
 def keep_existing_files(plan: RestorePlan, signer: PathSigner, own_saves: Set[str]) -> RestorePlan:

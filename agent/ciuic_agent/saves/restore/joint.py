@@ -36,7 +36,14 @@ from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.peers.parts import BUSY_PEER_SECONDS, Holders, PartReader
 from ciuic_agent.saves import states
 from ciuic_agent.saves.disk import UNKNOWN_VOLUME, Disk, list_members
-from ciuic_agent.saves.patterns import Declarations, find_container, is_pointer, is_within_any, list_ancestors
+from ciuic_agent.saves.patterns import (
+    Declarations,
+    find_container,
+    is_pointer,
+    is_within_any,
+    list_ancestors,
+    name_files,
+)
 from ciuic_agent.saves.restore.confinement import PathSigner, confine_plan, keep_existing_files
 from ciuic_agent.saves.restore.plan import RestorePlan, build_plan, create_files, open_stored, place_files
 from ciuic_agent.saves.restore.preparer import Leftovers, Outcome, Preparer, describe_leftovers
@@ -107,6 +114,7 @@ class JointRestore:
         self.is_fetching = False
         """Whether the files of the automatic save have yet to be put in place."""
         self.findings: list[Finding] = []
+        self.suspect = ""
         self._storage = storage
         self._listeners = group.listeners
         self._places: dict[CheckpointId, _Places] = {}
@@ -114,12 +122,16 @@ class JointRestore:
         storage.sweep()
         group.begin_attempt(directive.attempt, directive.slot)
         disk.forget_probes()
-        for root in disk.list_roots():
-            shutil.rmtree(disk.get_own_dir(root) / "fetched", ignore_errors=True)
+        for directory in (disk.scratch_dir, *map(disk.get_own_dir, disk.list_roots())):
+            shutil.rmtree(directory / "fetched", ignore_errors=True)
         staging.discard(lambda checkpoint: not is_on_lineage(checkpoint, directive.attempt, directive.lineage))
 
-    def run(self, *, may_defer: bool) -> None:
-        """Prepare the directories for the directive's checkpoint. Raises the errors of `CheckpointSource.prepare`."""
+    def run(self, *, may_defer: bool, suspect: str = "") -> None:
+        """Prepare the directories for the directive's checkpoint. Raises the errors of `CheckpointSource.prepare`.
+
+        `suspect` is the token of a checkpoint with which the script has failed in this pod before its first step.
+        """
+        self.suspect = suspect
         self._gather("ready", True, timeout_seconds=MEETING_SECONDS)
         wanted = self.directive.restore
         if wanted is None or not wanted.is_automatic:
@@ -187,6 +199,8 @@ class JointRestore:
         is_unloaded = automatic is not None and len(automatic.stages) == 1 and not self._config.resume_args
         if plan is not None and is_unloaded:
             plan = plan.skip_foreign_state()
+        if plan is not None:
+            plan = self._leave_out_files(plan)
         self.marks = tuple(
             dict.fromkeys(mark for item in (*pods, *(plan.parts.values() if plan else ())) for mark in item.marks)
         )
@@ -213,6 +227,23 @@ class JointRestore:
         if not keeps_files:
             self.preparer.finish(neighbors, self.outcome, own.final_attempt)
         disk.journal.marks = self.marks
+
+    def _leave_out_files(self, plan: RestorePlan) -> RestorePlan:
+        """Withhold the early files of a suspect checkpoint, and name the files that the script starts without."""
+        withheld = plan.list_early_files() if plan.part.token == self.suspect else []
+        self.findings = []
+        if withheld:
+            Preparer(self.disk, self.staging, self.directive.attempt, plan).withhold(withheld)
+            cause = (
+                f"The script starts without {name_files(withheld)}. It has failed with these files from before its"
+                " first step, perhaps because the data beside them was too large to be kept."
+            )
+            self.findings.append(Finding(cause, "If it cannot create them again, put its data on a volume."))
+        if plan.unsigned:
+            cause = f"{name_files(plan.unsigned)} is not restored, because it comes from another namespace or cluster."
+            self.findings.append(Finding(cause, "If the script needs it, download it and add it to the job."))
+        files = {path: plan.files[path] for path in plan.files.keys() - withheld}
+        return dataclasses.replace(plan, files=files) if withheld else plan
 
     def _gather(
         self, name: str, value: Value, slots: Sequence[int] = (), timeout_seconds: float = RESTORE_SECONDS
@@ -284,9 +315,11 @@ class JointRestore:
         directories = [*stage_directories, *plan.list_other_roots()]
         if plan.root != plan.workspace or plan.part.has_directory:
             directories.append(plan.root)
+        with_data = list_ancestors(plan.list_data())  # The script is going to download it again.
         for directory in directories:
-            self.disk.open(directory, is_stage=directory in stage_directories)
-        self.disk.add_written([*plan.saves, *plan.files])
+            self.disk.open(directory, is_stage=directory in stage_directories and directory not in with_data)
+        self.disk.places.update(plan.places)
+        self.disk.add_written([*plan.saves, *(path for path, file in plan.files.items() if not file.entry.is_found)])
 
     def _collect_updates(
         self,
@@ -305,9 +338,12 @@ class JointRestore:
         slots = set()
         if not has_survived:
             slots = {0, *members}
-        elif self.disk.workspace and not self.disk.restored_marker.exists():
+        elif self.preparer.has_new_workspace:
             slots = {0, self.directive.slot}
         updates = {slot: own[slot] for slot in slots & own.keys()}
+        if not slots and self.disk.is_new and (plan or self.automatic) and not self.disk.is_persistent("/"):
+            with suppress(StoreUnreachableError):  # The volume has the checkpoint, which may need nothing else.
+                updates = self._read_updates(sorted({0, self.directive.slot}), plan.part if plan else None, fetcher)
         if first_pod is not None and 0 not in members and (plan is not None or self.disk.workspace):
             if first_pod.serves_final_update:
                 holders = {0: self._listeners.get(0)}
@@ -375,6 +411,8 @@ class JointRestore:
                 continue
             location = relocate_stored(location, self._config.project)
             part = location.part
+            if not part.root:  # It has only found files, which need a checkpoint.
+                continue
             if saved is None and not part.has_directory and part.workspace != self.disk.workspace:
                 logger.warning("the files of %r are not restored, because the job works elsewhere now", part.workspace)
                 continue
@@ -393,11 +431,12 @@ class JointRestore:
         files = dict(update.files)
         if saved is None:
             files = {name: files[name] for name in files if not is_within_any(update.get_path(name), update.unused)}
+            if self.automatic is None:  # Without a checkpoint, a new pod starts clean.
+                files = {name: entry for name, entry in files.items() if not entry.is_found}
+                update = replace(update, places=None)
         elif is_kept:
-            files = {name: files[name] for name in files if self.disk.is_apart(update.get_path(name))}
-            files |= {
-                name: entry for name, entry in saved.files.items() if not self.disk.is_apart(saved.get_path(name))
-            }
+            files = {name: files[name] for name in files if self._is_apart(update, name)}
+            files |= {name: entry for name, entry in saved.files.items() if not self._is_apart(saved, name)}
         elif saved.stages or goes_back:
             for name, entry in saved.files.items():
                 is_present = name in files and (entry.role.is_saved or is_pointer(name))
@@ -405,6 +444,9 @@ class JointRestore:
                 if (entry.role is FileRole.SAVE or is_present) and not is_log:
                     files[name] = entry
         return replace(update, files=files)
+
+    def _is_apart(self, part: CheckpointPart, name: str) -> bool:
+        return part.is_outside(name) or self.disk.is_apart(part.get_path(name))
 
     def _write_share(
         self, plan: RestorePlan, outcome: Outcome, members: tuple[int, ...], *, may_defer: bool, has_survived: bool
@@ -415,12 +457,15 @@ class JointRestore:
         directories = {}
         for path, mode in plan.directories.items():
             if disk.is_apart(path):
-                is_needed = self.preparer.has_new_workspace
+                is_needed = disk.is_new if disk.is_outside(path) else self.preparer.has_new_workspace
             else:
                 is_needed = slot == members[0] and not has_survived and not outcome.obstacles
             if is_needed:
                 directories[path] = mode
         share, replaced = self.preparer.prepare_new_workspace()
+        outside, replaced_outside = self.preparer.prepare_places()
+        share += outside
+        replaced |= replaced_outside
         replaced |= {disk.expand(name): move for name, move in outcome.replaced.items()}
         for path in filter(plan.files.__contains__, map(self.disk.expand, outcome.outdated)):
             writer = plan.files[path].slot

@@ -41,6 +41,7 @@ from ciuic_store.backends.base import ObjectNotFoundError
 from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.locations import Download, Fetcher, Location, Opener
 from ciuic_store.manifest import BLOCK_BYTES, DamagedCheckpointError
+from ciuic_store.omissions import Cause
 from ciuic_store.parts import (
     NO_CHECKPOINT,
     CheckpointPart,
@@ -74,6 +75,8 @@ class RestoredFile(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it is a large file such as `epoch-3.pt`, which several later saves of a plain loop have followed."""
     is_of_update: bool = False
     """Whether only an update of the checkpoint has this version."""
+    is_outside: bool = False
+    """See `CheckpointPart.is_outside`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,6 +96,11 @@ class RestorePlan:
     """The mode of each directory that this pod's volume or pod 0 had."""
     states: Mapping[str, RestoredFile]
     """The hook's files that this pod's ranks read, by their names in the index. See `states.py`."""
+    held_back: Mapping[str, FileEntry]
+    """This pod's files in directories whose data was left out. They stay in the store and in later checkpoints."""
+    places: tuple[str, ...] = ()
+    unsigned: tuple[str, ...] = ()
+    """`confine_plan` sets these two: where found files may be written, and those that it has therefore left out."""
     workspace: str = ""
     has_deleted_save: bool = False
     """Whether an update shows that the script has deleted its save without a successor."""
@@ -150,6 +158,15 @@ class RestorePlan:
             f" have saved, but {self.root} has only {format_bytes(free_bytes)} free."
         )
         return (Finding(cause, "Put that directory on a larger disk, or on a volume that all pods share."),)
+
+    def list_data(self) -> list[str]:
+        """Return the first entries that each pod has left out as data."""
+        omitted = (omission for part in self.parts.values() if part.places for omission in part.places.omitted)
+        return [name for omission in omitted if omission.reason == Cause.DATA for name in omission.names]
+
+    def list_early_files(self) -> list[str]:
+        """Return the early files if any data was left out, because one of them may then be its marker."""
+        return [path for path, file in self.files.items() if file.entry.is_early] if self.list_data() else []
 
     def skip_foreign_state(self) -> "RestorePlan":
         """Return the plan for a checkpoint that is not going to be loaded.
@@ -221,7 +238,8 @@ class RestorePlan:
     def list_other_roots(self) -> list[str]:
         """Return the directories of the files outside the root, the directories of the stages and the workspace."""
         roots = [self.root, *self.list_stage_directories(), *filter(None, [self.workspace])]
-        return sorted({path.rpartition("/")[0] or "/" for path in self.files if not is_within_any(path, roots)})
+        paths = (path for path, file in self.files.items() if not file.is_outside and not is_within_any(path, roots))
+        return sorted({path.rpartition("/")[0] or "/" for path in paths})
 
 
 def open_stored(
@@ -268,15 +286,22 @@ def build_plan(
 
     files: dict[str, RestoredFile] = {}
     directories: dict[str, int] = {}
+    held_back = {}
     for writer, part in sorted(parts.items(), key=lambda item: (volume.isdisjoint(item[1].slots), item[0])):
         is_on_volume = not volume.isdisjoint(part.slots) if has_same_topology else 0 in volume
         older = {name: save for name, save in part.saves.items() if save.kind >= SaveKind.DECLARED}
         older_loop_saves = _list_older_loop_saves(config, part)
+        incomplete = set(part.places.incomplete if part.places else ())
         if is_on_volume or writer == 0:
             directories = _relocate_directories(part, root, with_saves=is_on_volume) | directories
         for name, entry in part.script_files.items():
             is_outside = has_same_topology and _is_outside_directories(part, name)
             is_own = writer == slot if is_outside else is_on_volume
+            is_stale_lock = part.is_outside(name) and is_lock_file(name)
+            if entry.is_found and (is_stale_lock or find_container(part.get_path(name), incomplete)):
+                if is_own and entry.extents:
+                    held_back[part.get_path(name)] = entry
+                continue
             is_only_for_writer = (is_outside and writer != 0) or is_lock_file(name)
             if not is_own and (is_only_for_writer or _is_in_older_save(part, older, name)):
                 continue
@@ -296,6 +321,7 @@ def build_plan(
                     is_remote=is_remote,
                     is_older_loop_save=is_older,
                     is_of_update=is_of_update,
+                    is_outside=part.is_outside(name),
                 )
 
     stages = _relocate_stages(first, own_part, root)
@@ -314,6 +340,7 @@ def build_plan(
         files=files,
         saves=saves,
         directories=directories,
+        held_back=held_back,
         states=_collect_states(config, saved_parts, slot),
         workspace=first.workspace if config.working_directory else "",
     )
@@ -331,7 +358,7 @@ def _relocate_directories(part: CheckpointPart, root: str, *, with_saves: bool) 
 
 def _is_outside_directories(part: CheckpointPart, name: str) -> bool:
     is_in_workspace = bool(part.workspace) and is_within(name, part.workspace)
-    return is_in_workspace and find_container(name, part.signed_directories) is None
+    return part.is_outside(name) or (is_in_workspace and find_container(name, part.signed_directories) is None)
 
 
 def _is_in_older_save(part: CheckpointPart, saves: Mapping[str, SaveRecord], name: str) -> bool:
@@ -351,7 +378,7 @@ def _list_older_loop_saves(config: AgentConfig, part: CheckpointPart) -> set[str
         return set()
     observed = {name: save for name, save in part.saves.items() if save.kind is SaveKind.OBSERVED}
     older = list_older_numbered_saves(observed, AWAITED_LOOP_SAVES).difference(part.kept)
-    return {name for name in older if not _is_outside_directories(part, name)}
+    return {name for name in older & part.files.keys() if not _is_outside_directories(part, name)}
 
 
 def _relocate_stages(first: CheckpointPart, own: CheckpointPart, root: str) -> tuple[TrainingStage, ...]:

@@ -335,7 +335,8 @@ class Preparer:
         disk = self._disk
         if self._plan is None or not self.has_new_workspace:
             return [], {}
-        outdated = list(filter(self._differs, filter(disk.is_apart, self._files)))
+        apart = (path for path in self._files if disk.is_apart(path) and not disk.is_outside(path))
+        outdated = list(filter(self._differs, apart))
         files = {}
         for path in outdated:
             if version := read_version(path):
@@ -345,6 +346,40 @@ class Preparer:
             if disk.inputs.get(path) == digest and path not in self._files and read_version(path):
                 files[path] = File(evidence=Evidence.NONE, is_on_lasting_disk=False, is_deleted_input=True)
         return outdated, self._carry_out(files, NEW_DISK)[1]
+
+    def prepare_places(self) -> tuple[list[str], dict[str, Move]]:
+        """Delete the outdated copies outside all roots, and return what is to be written there and what it replaces.
+
+        A file of a new image stays if it is newer than the stored one, or if that is early. The script then makes its
+        early changes again, and old code never replaces corrected code.
+        """
+        disk = self._disk
+        present = {}
+        wanted = set()
+        for path in filter(disk.is_outside, {*self._files, *disk.journal.copies}):
+            stored = self._files.get(path)
+            version = read_version(path)
+            if disk.is_persistent(path) or not _is_writable(path) or (stored is not None and not self._differs(path)):
+                continue
+            if version is not None and disk.journal.copies.get(path) == version:
+                present[path] = File(evidence=Evidence.NONE, is_on_lasting_disk=False, is_copy=True)
+            elif stored is None or (stored.is_own and not disk.is_new):
+                continue
+            elif version is not None:
+                if not disk.is_new or stored.entry.is_early or version.modified_ns > stored.entry.version.modified_ns:
+                    continue
+                present[path] = File(evidence=Evidence.NONE, is_on_lasting_disk=False, role=stored.entry.role)
+            wanted.add(path)
+        return sorted(wanted & self._files.keys()), self._carry_out(present, NEW_DISK)[1]
+
+    def withhold(self, paths: Iterable[str]) -> None:
+        """Move restored files aside, unless they have changed."""
+        move = Move("the script has failed with it before its first step", Evidence.WRITTEN)
+        withheld = dict.fromkeys(filter(self._is_in_place, paths), move)
+        self._move_aside(withheld)
+        self._directories = {}
+        for path in withheld:  # The script may take a directory for its content.
+            self._remove_empty_parents(path)
 
     def _differs(self, path: str) -> bool:
         """Return whether a file differs from its stored version, other than by appended lines.
@@ -370,7 +405,7 @@ class Preparer:
     def _remove_empty_parents(self, path: str) -> None:
         with suppress(OSError):
             for parent in Path(path).parents:
-                if self._disk.find_root(str(parent)) in (None, str(parent)) or str(parent) in self._directories:
+                if self._disk.find_place(str(parent)) in (None, str(parent)) or str(parent) in self._directories:
                     return
                 with keep_directory_time(parent.parent):
                     parent.rmdir()
@@ -392,7 +427,7 @@ class Preparer:
                 logger.warning("deleting %s, because it is torn and the script needs the space", path)
                 Path(path).unlink()
                 continue
-            root = disk.find_root(path) or disk.base
+            root = disk.find_root(path) or "/"
             folder = disk.get_own_dir(path).with_name("moved" if may_delete else "kept") / str(self._attempt)
             target = folder / os.path.relpath(path, root)
             if os.path.lexists(target):
@@ -561,6 +596,7 @@ class Preparer:
                 if is_copy:
                     journal.copies[path] = read_version(path) or file.entry.version
         journal.copies = {path: version for path, version in journal.copies.items() if path in self._files}
+        self._disk.is_new = False
         self._disk.store_journal()
         if self._disk.workspace:
             self._disk.restored_marker.parent.mkdir(parents=True, exist_ok=True)
@@ -572,6 +608,11 @@ def remove_empty_directories(top: str) -> None:
     for directory, _, _ in os.walk(top, topdown=False) if not Path(top).is_symlink() else ():
         with suppress(OSError):
             Path(directory).rmdir()
+
+
+def _is_writable(path: str) -> bool:
+    """Return whether a file can be created. A new image or an edit of the job may have ruled that out."""
+    return os.access(next(parent for parent in Path(path).parents if parent.exists()), os.W_OK)
 
 
 def _set_mode(path: Path, mode: int) -> None:
@@ -600,7 +641,7 @@ def _find_links_above(paths: Iterable[str], disk: Disk) -> set[str]:
     links = set()
     for folder in map(Path, {path.rpartition("/")[0] for path in paths}):
         for ancestor in reversed((folder, *folder.parents)):
-            if disk.find_root(str(ancestor)) and ancestor.is_symlink():
+            if disk.find_place(str(ancestor)) and ancestor.is_symlink():
                 links.add(str(ancestor))
                 break
     return links

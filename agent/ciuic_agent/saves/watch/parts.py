@@ -10,6 +10,7 @@ from ciuic.protocol.records import CheckpointId
 from ciuic_agent.saves.disk import Disk, find_largest_directory
 from ciuic_agent.saves.patterns import Declarations, find_container, is_within, is_within_any, list_ancestors
 from ciuic_agent.saves.restore.confinement import PathSigner
+from ciuic_agent.saves.watch.found_files import FoundFiles
 from ciuic_agent.saves.watch.tracker import Tracker
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Directive
@@ -35,6 +36,7 @@ class PartBuilder:
         config: AgentConfig,
         directive: Directive,
         disk: Disk,
+        found: FoundFiles,
         tracker: Tracker,
         declarations: Declarations,
         get_members: Callable[[], tuple[int, ...]],
@@ -48,6 +50,7 @@ class PartBuilder:
         self._keep = directive.keep
         self._signer = PathSigner(directive.path_key, config.project)
         self._disk = disk
+        self._found = found
         self._tracker = tracker
         self._declarations = declarations
         self._get_members = get_members
@@ -125,7 +128,9 @@ class PartBuilder:
         entries = {}
         for name, entry in sorted(files.items()):
             path = part.get_path(name)
-            entries[name] = replace(entry, mode=disk.modes.get(path, DEFAULT_MODE)) if path in listing else entry
+            if path in listing:
+                entry = self._found.mark(path, replace(entry, mode=disk.modes.get(path, DEFAULT_MODE)))
+            entries[name] = entry
         paths = map(part.get_path, files) if disk.inputs else ()
         unlisted = disk.inputs.keys() - listing.keys()
         part = replace(
@@ -138,7 +143,7 @@ class PartBuilder:
             replaced_inputs={path: disk.inputs[path] for path in paths if path in disk.inputs},
             unused=tuple(disk.journal.unused) if part.token == NO_CHECKPOINT else (),
         )
-        return self._signer.sign_part(part, disk.journal.roots)
+        return self._signer.sign_part(self._found.complete_part(part), disk.journal.roots)
 
     def _list_directories(self, paths: Iterable[str], *, is_final: bool) -> dict[str, int]:
         """Return the directories with their modes that have one of some files, or that have no file at all.
@@ -167,16 +172,14 @@ class PartBuilder:
         if sum(entry.version.size_bytes for entry in files.values()) <= LARGE_MIRROR_BYTES:
             return ""
         disk = self._disk
-        saves = {*disk.journal.saves, *written}
-        if not disk.output_directories:  # There, a restore also puts all other files into `written`.
-            saves |= disk.journal.written
+        saves = {*disk.journal.saves, *disk.journal.written, *written}
         sizes = Counter[str]()
         for path, entry in files.items():
             if find_container(path, saves) is None:
                 sizes[path.rpartition("/")[0]] += entry.version.size_bytes
         if sizes.total() <= LARGE_MIRROR_BYTES:
             return ""
-        root = disk.find_root(max(sizes, key=sizes.__getitem__)) or disk.base
+        root = disk.find_place(max(sizes, key=sizes.__getitem__)) or disk.base
         return find_largest_directory(root, {path: size for path, size in sizes.items() if is_within(path, root)})
 
     def select_share(

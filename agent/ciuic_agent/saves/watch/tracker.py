@@ -61,6 +61,8 @@ class Scan:
     """Those that are open."""
     written: Container[str] = ()
     """The paths that the hook has seen the processes write in this attempt."""
+    found: Container[str] = ()
+    """The files that `found_files.py` has added to the listing. They make no checkpoint."""
     is_starting: bool = False
     """Whether PyTorch is loaded and has computed nothing yet."""
     has_failed: bool = False
@@ -282,7 +284,7 @@ class Tracker:
         file.entry = entry
         file.is_closed = False
         self._note_change(file)
-        self.has_written = True
+        self.has_written |= path not in self.scan.found
         return file
 
     def _note_beginning(self, file: _File, before: Scan) -> None:
@@ -469,7 +471,7 @@ class Tracker:
 
     def _list_mirrored(self) -> set[str]:
         unreported = (path for path in self._changed if not is_within_any(path, self.scan.reported))
-        return set(filter(self._declarations.is_in_directory, unreported))
+        return {path for path in unreported if self._declarations.is_in_directory(path) and path not in self.scan.found}
 
     def describe_changes(self, saved: Set[str]) -> Changes:
         """Summarize the files from `select_save` for the coordinator."""
@@ -636,7 +638,7 @@ class Tracker:
 def _carry(entry: FileEntry) -> FileEntry:
     """Return the entry that an unchanged file has in later checkpoints."""
     role = FileRole.OLDER_SAVE if entry.role.is_saved else FileRole.OTHER
-    return FileEntry(entry.version, role, entry.step, entry.sample, mode=entry.mode)
+    return replace(entry, role=role, crc32s=(), extents=())
 
 
 def _read_entry(path: str, version: FileVersion) -> FileEntry:

@@ -26,7 +26,6 @@ from ciuic_agent.saves import file_policy, states
 from ciuic_agent.saves.disk import UNKNOWN_VOLUME, Disk, is_awaited, list_members
 from ciuic_agent.saves.file_policy import Evidence
 from ciuic_agent.saves.patterns import Declarations, find_container, is_within_any, list_ancestors, list_numbers
-from ciuic_agent.saves.periods import PeriodLog
 from ciuic_agent.saves.processes import Activity, ProcessObserver
 from ciuic_agent.saves.restore.plan import RestorePlan
 from ciuic_agent.saves.restore.preparer import remove_empty_directories
@@ -37,10 +36,12 @@ from ciuic_agent.saves.watch.completion import DeclaredSave, Offer, View
 from ciuic_agent.saves.watch.coordinator import Assignment, Orders, Proposal
 from ciuic_agent.saves.watch.copies import Copies
 from ciuic_agent.saves.watch.databases import DatabaseBackups
+from ciuic_agent.saves.watch.found_files import FoundFiles
 from ciuic_agent.saves.watch.outputs import Outputs
 from ciuic_agent.saves.watch.parts import PartBuilder
 from ciuic_agent.saves.watch.records import continue_records, judge_tracked_file, record_files
 from ciuic_agent.saves.watch.tracker import Listing, Scan, Tracker
+from ciuic_agent.saves.watch.unprotected import locate_save
 from ciuic_api.wire.agent_config import AgentConfig
 from ciuic_api.wire.messages import Directive
 from ciuic_store.parts import (
@@ -55,8 +56,6 @@ logger = logging.getLogger(__name__)
 
 IDLE_SCAN_SECONDS = 5.0
 """While the pod is quiet or a framework reports the saves, the directories are only listed for their other files."""
-COLLECT_SECONDS = 5.0
-"""Between two checkpoints, an output directory is searched for new files this often."""
 MAX_DELETED = 64
 MAX_OLDER_DIGESTS = 2
 MAX_ATTEMPTS_WITH_BATCHES = 8
@@ -91,7 +90,7 @@ class Watcher:
         disk: Disk,
         staging: StagingArea,
         plan: RestorePlan | None,
-        periods: PeriodLog,
+        found: FoundFiles,
         on_orders: Callable[[], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -109,7 +108,9 @@ class Watcher:
         self._started_ns = time.time_ns()
         known = {path: file.entry for path, file in plan.files.items() if file.is_own} if plan else {}
         self._declarations = Declarations(config.checkpoint_pattern, config.completion_marker, disk.journal.roots)
-        owned = (disk.owned | known.keys()) - disk.journal.copies.keys()
+        self.found = found
+        found.begin(directive, plan)
+        owned = (disk.owned | known.keys() | disk.found.files.keys()) - disk.journal.copies.keys()
         self.tracker = Tracker(self._declarations, disk.list_files(), owned, known)
         self.backups = DatabaseBackups(disk, staging, self.tracker)
         self.copies = Copies(config, disk, plan, owned)
@@ -117,7 +118,7 @@ class Watcher:
         continue_records(disk, self.tracker)
         self.tracker.unfetched = disk.journal.unfetched
         self.stages = {stage.identity: stage for stage in plan.stages} if plan else {}
-        self.outputs = Outputs(config, disk, periods)
+        self.outputs = Outputs(config, disk, found)
         if plan is not None and not self.stages:
             self.outputs.add_saves(path for path, file in plan.files.items() if file.entry.role is FileRole.SAVE)
         self.newest = plan.part if plan and plan.checkpoint else None
@@ -127,7 +128,9 @@ class Watcher:
         self._digests = plan.list_own_digests(self.slot) if plan else ()
         self._states = plan.list_own_states() if plan else {}
         self._announced_home = ""
-        self._parts = PartBuilder(config, directive, disk, self.tracker, self._declarations, lambda: self.members)
+        self._parts = PartBuilder(
+            config, directive, disk, found, self.tracker, self._declarations, lambda: self.members
+        )
         self.unlimited_save = ""
         """The name, with `#` for its numbers, of undeclared saves that the store has more of than `keep` allows."""
         self.large_directory = ""
@@ -150,7 +153,7 @@ class Watcher:
         self._applied_orders: Orders | None = None
         """The orders of the last poll, unless that has failed."""
         self._busy_at = clock()
-        self._collect_at = self._skips_saves_until = -math.inf
+        self._skips_saves_until = -math.inf
         self._skipped: set[str] = set()
         """The paths of the saves since the last checkpoint, if one of them did not have to wait for the agent."""
         self._new_directories: set[str] = set()
@@ -281,11 +284,11 @@ class Watcher:
         after = before
         reports = self._list_reports()
         if is_due:
-            self._collect_outputs(is_forced=is_forced)
+            self._find_other_files(processes)
             listing = disk.list_files()
             reports = self._add_skipped_saves(reports, listing)
             may_be_open = ending is None and (is_forced or tracker.may_have_open_files(listing))
-            open_files = processes.list_open_files(self._is_watched) if may_be_open else {}
+            open_files = processes.list_open_files(disk.find_place) if may_be_open else {}
             after = processes.read_activity(has_exited=ending is not None)
             scan = Scan(
                 now=self._clock(),
@@ -297,6 +300,7 @@ class Watcher:
                 reported=(*after.open_saves, *(path for report in reports for path in report.paths)),
                 open_saves=after.open_saves,
                 written=set(after.written) - disk.journal.roots.keys(),
+                found=disk.found.files,
                 is_starting=after.is_starting,
                 has_failed=self.ending in FAILURES or (self.has_failed_rank and ending is None),
                 has_ended=ending is not None,
@@ -344,24 +348,25 @@ class Watcher:
             unfinished=tuple(map(disk.shorten, disk.journal.unfinished)) if is_cut_off else (),
         )
 
-    def _is_watched(self, path: str) -> bool:
-        return self._disk.find_root(path) is not None or path in self.copies.versions
-
-    def _collect_outputs(self, *, is_forced: bool) -> None:
-        """Own the other files of a plain loop's output directory, which the hook does not report."""
+    def _find_other_files(self, processes: ProcessObserver) -> None:
+        """Look for the files that the hook does not report."""
         activity = self.activity
         has_ended = self.ending is not None
-        is_due = is_forced or has_ended != bool(self.view.ending) or self._clock() >= self._collect_at
-        if not is_due or activity.stages or self.stages:
-            return
         saves = [path for report in self._list_reports() for path in report.paths]
-        if has_ended:  # These may be undone, and then never be offered.
+        if has_ended and not activity.stages and not self.stages:  # These may be undone, and then never be offered.
             self.outputs.add_saves([*saves, *activity.open_saves])
         # A process that waits to begin `step-30/model.pt` may have written the other files of that directory.
         awaited = (path for record in activity.waiting for path in record.checkpoints.written[-1:])
-        upcoming = self.outputs.list_new_directories(awaited, [*saves, *self.tracker.known])
-        self.outputs.collect(upcoming=upcoming, is_final=has_ended and not self.view.ending)
-        self._collect_at = self._clock() + COLLECT_SECONDS
+        models = (locate_save(save) for record in processes.observations for save in record.unprotected_saves)
+        self._disk.saves = {*self._disk.journal.saves, *activity.written} - self._disk.journal.roots.keys()
+        self.found.collect(
+            self._clock(),
+            models=(str(path) for path in models if path and str(path) not in self.found.common),
+            upcoming=self.outputs.list_new_directories(awaited, [*saves, *self.tracker.known]),
+            is_full=has_ended and not self.view.ending,
+            ending=self.ending,
+            has_model=processes.count_forward_passes() > 0,
+        )
 
     def _add_skipped_saves(self, reports: Sequence[Save], listing: Listing) -> tuple[Save, ...]:
         """Return the reports with the paths of all saves since the last checkpoint, if the pod has skipped any.
@@ -426,6 +431,7 @@ class Watcher:
         for directory in directories:
             is_stage = directory in list_stage_directories(activity.stages)
             root = self.outputs.choose(directory, activity.written, self.orders.root) if is_loop else directory
+            is_stage = is_stage and (root in self._begun or not self.found.has_data(root))
             disk.open(root, is_stage=is_stage, since_ns=self._started_ns)
             has_saves = any(stage.directory == directory for stage in activity.stages)
             is_first = has_saves and directory not in self._begun
@@ -754,7 +760,7 @@ class Watcher:
         with disk.access():
             own = self._get_own_part()
             files = self._list_final_files() if is_final else self.tracker.describe_update()
-            if files is None or not disk.base:
+            if files is None or not (disk.base or self.found.has_index):
                 return None
             if not is_final:
                 files = self.backups.substitute(files)
@@ -784,8 +790,11 @@ class Watcher:
                 return
             self.processes = None
             self._disk.owned = set(self.tracker.files)
+            listing = self.tracker.scan.listing
             has_done_nothing = not self.tracker.has_written and not self.activity.steps and self.newest is None
-            if has_done_nothing and not any(version.size_bytes for version in self.tracker.scan.listing.values()):
+            if has_done_nothing and not any(
+                listing[path].size_bytes for path in listing.keys() - self._disk.found.files.keys()
+            ):
                 # The script may have refused the empty files of an earlier attempt.
                 whole = (root for root, is_whole in self._disk.journal.roots.items() if is_whole)
                 self._disk.journal.unused.update(root for root in whole if not self._disk.is_persistent(root))

@@ -114,11 +114,14 @@ class _Session:
         if self._resumed is None:
             return original(connector)
         for callback in trainer.checkpoint_callbacks:
-            saved = connector._loaded_checkpoint.get("callbacks", {}).get(callback.state_key, {}).get("dirpath")
+            state = connector._loaded_checkpoint.get("callbacks", {}).get(callback.state_key, {})
+            saved = state.get("dirpath")
             if saved and mask_timestamps(os.path.realpath(saved)) == mask_timestamps(
                 os.path.realpath(callback.dirpath)
             ):
                 self._redirect(callback, saved)  # Lightning compares the two as text.
+            elif saved and _is_local(callback.dirpath):
+                _follow_move(state, saved, callback.dirpath)
         was_stopped = _has_stopped_early(trainer)  # An earlier stage may have used the same callback.
         result = original(connector)
         if _has_stopped_early(trainer) and not was_stopped:
@@ -463,7 +466,7 @@ class _Loop:
                 module = sys.modules[type(plugin).__module__]
                 stack.enter_context(saving.replacing(module, _atomic_save=sys.modules["torch"].save))
             strategy.save_checkpoint(checkpoint, str(path))
-        self.state.script.write(directory, trainer.global_step, random=saving.capture_random_state())
+        self.state.script.write(directory, trainer.global_step, **self.state.list_entries())
         return path
 
     # --- Resuming ---
@@ -485,6 +488,9 @@ class _Loop:
         result = original()
         self.state.end_training()
         return result
+
+    def set_up_data(self, original: Callable[[], Any]) -> Any:
+        return self.state.set_up_data(original)
 
     def prepare_loaders(self, original: Callable[[], Any]) -> Any:
         self.state.prepare_loaders()
@@ -579,6 +585,20 @@ def _shuffle(original: Callable[..., Any], wrapper: Any, /) -> Any:
         state = None if generator is None else generator.get_state()
         setattr(wrapper, _SHUFFLE, {"random": saving.capture_random_state(), "generator": state})
         return original(wrapper)
+
+
+def _follow_move(state: dict[str, Any], old: str, new: str) -> None:
+    """Give a checkpoint callback's saved state its new paths, if its files have moved to the directory `new`."""
+
+    def move(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {move(key): item for key, item in value.items()}
+        is_path = isinstance(value, str) and f"{value}/".startswith(f"{old}/")
+        return new + value.removeprefix(old) if is_path else value
+
+    paths = filter(None, (state.get("best_model_path"), state.get("last_model_path")))
+    if any(Path(move(path)).exists() and move(path) != path for path in paths):
+        state.update({key: move(value) for key, value in state.items()})
 
 
 def _has_stopped_early(trainer: Any) -> bool:
@@ -728,6 +748,7 @@ def _attach(module: Any) -> None:
     fit_loop = getattr(module, "_FitLoop", None)
     epoch_loop = getattr(sys.modules.get(getattr(fit_loop, "__module__", "")), "_TrainingEpochLoop", None)
     session.follow(fit_loop, "run", _Loop.run)
+    session.follow(fit_loop, "setup_data", _Loop.set_up_data)
     session.follow(fit_loop, "_load_combined_loader_states", _Loop.prepare_loaders)
     session.follow(fit_loop, "on_run_start", _Loop.begin_training)
     session.follow(fit_loop, "on_advance_start", _Loop.begin_epoch)

@@ -10,10 +10,11 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from ..checkpoints import checkpoints
 from ..patching import guarded
 from ..requested_saves.save_hooks import find_user_code, list_methods
 from ..resume.data_digest import is_dataset
-from ..resume.data_state import list_datasets
+from ..resume.data_state import list_datasets, read_values
 from . import saving
 from .script_state import Conventions, ScriptState
 
@@ -33,6 +34,8 @@ class LightningState:
         self._random: Any = None
         """The loaded random state, until the first epoch begins."""
         self._must_shuffle = False
+        self._reload: dict[str, Any] | None = None
+        """The epoch in which Lightning has last made the loaders, and the data module's values at that time."""
 
     def _list_data(self) -> Iterator[tuple[str, Any]]:
         trainer = self._trainer
@@ -49,11 +52,14 @@ class LightningState:
 
     # --- Saving ---
 
+    def list_entries(self) -> dict[str, Any]:
+        return {"random": saving.capture_random_state(), "reload": self._reload}
+
     def write_apart(self) -> None:
         """Keep the states for a checkpoint of the script. Call this after all hooks of the event that has saved it."""
         trainer = self._trainer
         is_alone = trainer.interrupted and not trainer.received_sigterm
-        self.script.write_apart(trainer.global_step, is_alone=is_alone, random=saving.capture_random_state())
+        self.script.write_apart(trainer.global_step, is_alone=is_alone, **self.list_entries())
 
     # --- Resuming ---
 
@@ -62,8 +68,27 @@ class LightningState:
         self.script.read(Path(path), checkpoint["global_step"], checkpoint.get(STATE_KEY))
         if self.script.entries.get("world_size") == self._trainer.world_size and not has_position:
             self._random = self.script.entries.get("random")
-        if self._trainer.reload_dataloaders_every_n_epochs:  # Otherwise, the loaders were made from its first values.
-            self.script.data.put_back(item for item in self._list_data() if item[0] == _DATA_MODULE)
+
+    def set_up_data(self, original: Callable[[], Any]) -> Any:
+        """Let Lightning make the loaders if they are due. A resume makes them from the values that they had."""
+        trainer = self._trainer
+        loop = trainer.fit_loop
+        interval = trainer.reload_dataloaders_every_n_epochs
+        if not interval or trainer.datamodule is None:  # The loaders then stay as they were made at the start.
+            return original()
+        last = self.script.entries.get("reload") if self._reload is None and checkpoints.resume.injected else None
+        is_between_reloads = last is not None and trainer.current_epoch - last["epoch"] < interval
+        if last is not None:
+            changed = self.script.data.saved.get(_DATA_MODULE, {})
+            earlier = {name: value for name, value in last["values"].items() if name in changed}
+            vars(trainer.datamodule).update({**changed, **earlier} if is_between_reloads else changed)
+        values = read_values(trainer.datamodule)
+        result = original()
+        if last is not None and is_between_reloads:
+            loop._last_train_dl_reload_epoch = last["epoch"]
+        if self._reload is None or self._reload["epoch"] != loop._last_train_dl_reload_epoch:
+            self._reload = {"epoch": loop._last_train_dl_reload_epoch, "values": values}
+        return result
 
     @guarded
     def prepare_loaders(self) -> None:

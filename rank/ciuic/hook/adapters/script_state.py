@@ -97,7 +97,8 @@ class ScriptState:
         self._mailbox = Mailbox(world_size)
         self.data = DataState(list_data)
         self._began_at = time.monotonic()
-        """When the training began, without its pauses."""
+        self._earlier_seconds = 0.0
+        """How long the earlier attempts have trained."""
         self._model: Any = None
         self._foreign: list[object] = []
         self._subjects: list[_Subject] = []
@@ -202,7 +203,7 @@ class ScriptState:
         """Return this rank's state, without the tensors that it leaves to rank 0."""
         mailbox = self._mailbox
         mailbox.begin_round(step)
-        now = Moment.read(time.monotonic() - self._began_at)
+        now = Moment.read(time.monotonic() - self._began_at + self._earlier_seconds)
         values, lost = self.data.compare()
         taken = []
         if self._subjects:
@@ -319,7 +320,7 @@ class ScriptState:
             return
         self._saved = {**states[-1], "tensors": {**states[0]["tensors"], **states[-1]["tensors"]}}
         self.entries = {key: value for key, value in self._saved.items() if key not in ("objects", "tensors")}
-        self._began_at -= self._saved.get("age_seconds", 0)
+        self._earlier_seconds = self._saved.get("age_seconds", 0)
         if checkpoints.resume.injected:
             self.data.saved = self._saved.get("data", {})
 
@@ -346,10 +347,11 @@ class ScriptState:
             for name, parameter in self._model.named_parameters():
                 parameter.requires_grad_(saved["trainable"].get(name, parameter.requires_grad))
         self.data.put_back()
+        now = Moment.read(time.monotonic() - self._began_at)
         scanner = Scanner(self._model, self._foreign)
         for subject in subjects:
             entry = saved["objects"][subject.name]
-            subject.obstacle = entry["obstacle"] or _apply(scanner, subject, entry["patches"], saved["tensors"])
+            subject.obstacle = entry["obstacle"] or _apply(scanner, subject, entry["patches"], saved["tensors"], now)
             if is_final:
                 self._report_outcome(subject, entry)
 
@@ -378,10 +380,9 @@ def _scan(scanner: Scanner, subject: _Subject) -> list[Node]:
     return [scanner.scan(root, initial) for root, initial in reversed(pairs)][::-1]
 
 
-def _apply(scanner: Scanner, subject: _Subject, patches: Sequence[Any], tensors: Mapping[str, Any]) -> str:
+def _apply(scanner: Scanner, subject: _Subject, patches: Sequence[Any], tensors: Mapping[str, Any], now: Moment) -> str:
     """Apply the patches of an object and its variables. Returns why nothing was applied, or an empty string."""
     changes: list[Callable[[], object]] = []
-    now = Moment.read()
     try:
         for root, patch in zip(subject.roots, patches):
             plan_changes(scanner, root, patch, tensors, now, changes)

@@ -4,7 +4,8 @@ A saved time is kept as its distance from the save. The resumed process adds tha
 not count, and the clock of another node does no harm.
 
 A number near the present is from the wall clock. The steady clock counts from the boot, so any number may look like it.
-Such a number is a time only in an attribute to which the script's code gives a value of that clock.
+Such a number is a time in an attribute to which the script's code gives a value of that clock. Elsewhere it is only
+*likely*, and gives way only to a value of the new process that looks like a time too.
 """
 
 from __future__ import annotations
@@ -60,10 +61,17 @@ class Moment(NamedTuple):
                 ahead = MAX_DEADLINE_SECONDS if scale == 1 and type(value) is float else 1
                 if (now - self.age_seconds - 1) * scale <= value <= (now + ahead) * scale:
                     return clock, value - type(value)(now * scale), scale
-        return None
+        return ("likely", value, None) if self._looks_steady(value) else None
+
+    def _looks_steady(self, value: Any) -> bool:
+        scale = {float: 1, int: 10**9}.get(type(value))
+        earliest = self.steady_seconds - self.age_seconds
+        return scale is not None and earliest * scale <= value <= self.steady_seconds * scale
 
     def restore(self, current: Any, clock: str, distance: float, detail: Any) -> Any:
         """Return `current` if that is a time, and otherwise the described one, shifted by the pause."""
+        if clock == "likely":
+            return current if self._looks_steady(current) else distance
         if type(current) is datetime or (type(current) in (int, float) and 0 < current < math.inf):
             return current
         if clock == "date":

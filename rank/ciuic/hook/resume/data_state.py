@@ -116,6 +116,12 @@ class DataState:
         return selected
 
 
+def read_values(target: Any) -> dict[str, Any]:
+    """Return the top-level attributes of an object that a save can have."""
+    values = {name: _to_builtin(value) for name, value in vars(target).items()}
+    return {name: value for name, value in values.items() if _is_plain(value)}
+
+
 def _list_marks(target: Any, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[Any, Attribute], object]]:
     """Yield the attributes of an object and its transforms, each with its value if that is plain, else its identity."""
     kind: type = type(target)

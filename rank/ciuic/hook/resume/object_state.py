@@ -316,7 +316,7 @@ def compute_patch(old: Node | None, new: Node, earlier: Any, now: Moment, tensor
     if is_alike and earlier is None:
         return None
     if new.kind is Kind.VALUE:
-        time = now.describe(new.mark)
+        time = None if new.detail else now.describe(new.mark)
         return ("time", *time) if time else ("value", new.mark, new.detail)
     if new.kind is not Kind.TENSOR:
         raise NotRestorableError

@@ -134,7 +134,9 @@ def test_newest_moves_and_the_furthest_one_are_kept(
 
 def open_disk(tmp_path: Path, *, is_lasting: bool = True, **fields: Any) -> Disk:
     mounts = (str(tmp_path),) if is_lasting else ()
-    disk = Disk(agent_config(checkpoint_directory=f"{tmp_path}/out", persistent_paths=mounts, **fields), 0, {})
+    disk = Disk(
+        agent_config(checkpoint_directory=f"{tmp_path}/out", persistent_paths=mounts, **fields), 0, {}, tmp_path
+    )
     disk.open(f"{tmp_path}/out")
     disk.journal_ns = JOURNAL_NS
     return disk

@@ -67,12 +67,12 @@ def test_newest_files_replace_nothing_without_force(download: Download, tmp_path
 def test_files_that_the_job_has_left_out_are_counted_and_named(download: Download, tmp_path: Path) -> None:
     store = DirectoryStore(StoreConfig(bucket="", prefix="", directory=str(tmp_path / "store")))
     repository = CheckpointRepository(store, "x/tiny", compatibility_key="", job_uid="u")
-    omitted = Omission(Cause.LIMIT, 1200, ("/work/a\x1b", "/work/b")), Omission(Cause.DATA, 1, ("/work/data",), True)
+    omitted = Omission(Cause.CROWDED, 1200, ("/work/a\x1b", "/work/b")), Omission(Cause.DATA, 1, ("/work/data",), True)
     store_results(repository, {"/work/model": b"m"}, omitted=omitted)
     result = download()
     text = " ".join(result.stderr.split())
     assert result.exit_code == 0 and "\x1b" not in text
-    assert f"/work/b and 1,198 more: {Cause.LIMIT}" in text and f"/work/data: {Cause.DATA}" in text
+    assert f"/work/b and 1,198 more: {Cause.CROWDED}" in text and f"/work/data: {Cause.DATA}" in text
 
 
 def test_checkpoint_of_a_script_equals_its_export(download: Download, tmp_path: Path) -> None:

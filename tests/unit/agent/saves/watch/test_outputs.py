@@ -1,15 +1,21 @@
 """Tests which directory a plain loop's saves make its output directory, and which of its files come back."""
 
 import os
+from datetime import UTC, datetime
 
 import pytest
 
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.saves import disk
+from ciuic_agent.saves.restore.confinement import PathSigner
 from ciuic_agent.saves.resume_files import choose_resume_files
-from ciuic_agent.saves.watch import outputs
+from ciuic_agent.saves.watch import early_files, found_files, walker
+from ciuic_store.omissions import Cause
+from ciuic_store.results import select_results
+from ciuic_store.versions import merge_parts, open_newest_version
 from tests.support.checkpoint_files import write_file
 from tests.support.saving_job import SavingJob, list_findings
+from tests.support.stored_versions import read_newest_files
 
 LIMIT = 1000
 DATA = "x" * (LIMIT + 1)
@@ -18,7 +24,7 @@ DATA = "x" * (LIMIT + 1)
 @pytest.fixture(autouse=True)
 def low_limit(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)
-    monkeypatch.setattr(outputs, "MAX_EARLY_BYTES", LIMIT)
+    monkeypatch.setattr(early_files, "MAX_EARLY_BYTES", LIMIT)
 
 
 def start(tmp_path, monkeypatch, *, image=(), early=None, arguments=(), nodes=1):
@@ -70,7 +76,7 @@ def read_files(job):
         ("a/b/ckpt/last.pt", {"arguments": ["--output=a/b"]}, "a/b"),
         ("a/ckpt/last.pt", {"arguments": ["--data", "a/data"]}, "a/ckpt"),
         ("a/b/ckpt/last.pt", {"image": ["a/deep/train.py"]}, "a/b"),
-        ("a/ckpt/last.pt", {"early": {"a/data/x": DATA}}, "a/ckpt"),
+        ("a/ckpt/last.pt", {"early": {"a/data/x": DATA}}, "a"),
         ("a/ckpt/last.pt", {"early": {"a/.cache/x": DATA}}, "a"),
         ("last.pt", {}, ""),
         ("step-2/last.pt", {}, ""),
@@ -87,15 +93,22 @@ def test_directory_is_widened_as_far_as_the_command_has_created_everything(
 
 
 def test_new_pod_gets_all_that_the_command_has_written_except_tools_and_secrets(tmp_path, monkeypatch):
-    early = {"a/split.json": "1", "a/tokenizer/vocab.json": "2", "elsewhere/x": "3"}
+    early = {"a/split.json": "1", "a/tokenizer/vocab.json": "2", "elsewhere/x": "3", "clone/.git/HEAD": "9"}
     job = start(tmp_path, monkeypatch, image=["a/old/input.csv"], early=early)
     later = {"a/buffer.pkl": DATA, "a/logs/deep/metrics.csv": "4", "a/old/new.csv": "5"}
-    skipped = ("a/.env", "a/logs/.netrc", "a/.git/x", "a/logs/.cache/x", "a/env/pyvenv.cfg", "a/logs/__pycache__/x")
+    skipped = (
+        "a/.env",
+        "a/logs/.netrc",
+        ".git/x",
+        "a/.tool/x",
+        "a/logs/.cache/x",
+        "a/env/pyvenv.cfg",
+        "a/logs/__pycache__/x",
+    )
     for name, text in (later | dict.fromkeys(skipped, "6")).items():
         job.script.write(name, text)
     (job.script.root / "a/samples").mkdir()
     checkpoint(job, 2, "a/last.pt")
-    del early["elsewhere/x"]
     assert replace_pod(job) == early | later | {"a/last.pt": "2"}
     assert (job.script.root / "a/samples").is_dir()
 
@@ -108,50 +121,151 @@ def test_new_pod_gets_all_that_the_command_has_written_except_tools_and_secrets(
     assert job.list_steps() == [2], "other files are no progress"
 
 
+def read_omitted(job):
+    omitted = open_newest_version(job.run).omitted.list_all()
+    return {os.path.relpath(name, job.script.root): item.reason for item in omitted for name in item.names}
+
+
+@pytest.mark.parametrize("place", ["", "a/"])
 @pytest.mark.parametrize(
-    ("directory", "data", "comes_back"),
+    "data",
     [
-        ("a/", {"a/data/x": "small"}, True),
-        ("a/", {"a/data/x": DATA}, False),
-        ("a/", {"a/x": DATA[:600], "a/y": DATA[:600]}, False),
-        ("", {"data/x": "small"}, False),
-        ("", {".cache/x": DATA}, True),
+        {"data/x": DATA, "data/small": "1"},
+        {"data/x": DATA[:600], "data/deep/y": DATA[:600]},
+        {"data-1": DATA[:600], "data-2": DATA[:600]},
     ],
 )
-def test_early_files_come_back_all_or_none(tmp_path, monkeypatch, directory, data, comes_back):
-    job = start(tmp_path, monkeypatch, early=data | {f"{directory}data.done": ""})
-    job.script.write(f"{directory}log.txt")
-    checkpoint(job, 2, f"{directory}last.pt")
-    job.script.write(f"{directory}data/index")
+def test_large_early_data_is_left_out_by_entry_with_its_marker(tmp_path, monkeypatch, place, data):
+    early = {f"{place}{name}": text for name, text in (data | {"data.done": "", "split.json": "1"}).items()}
+    job = start(tmp_path, monkeypatch, early=early, arguments=[f"{place}data"])
+    job.script.write(f"{place}data/index")
+    checkpoint(job, 2, "a/last.pt")
     job.stop(Ending.KILLED)
     job.start()  # The pod survives, so the next attempt finds the data and writes nothing before its first step.
-    checkpoint(job, 4, f"{directory}last.pt")
-    assert any("data.done" in cause for cause in list_findings(job)) != comes_back
+    checkpoint(job, 4, "a/last.pt")
+    assert any("data.done" in cause for cause in list_findings(job)) and job.count_stored_bytes() < 600
+    named = {f"{place}{name.partition('/')[0]}" for name in (*data, "data.done")}
+    assert read_omitted(job) == dict.fromkeys(named, Cause.DATA)
 
-    expected = {f"{directory}log.txt", f"{directory}last.pt"}
-    if comes_back:
-        expected |= {"a/data.done", "a/data/x", "a/data/index"} if directory else {"data.done"}
-    if "a/x" in data:
-        expected.add("a/data/index")
-    assert replace_pod(job).keys() == expected
-
-
-def test_working_directory_keeps_only_the_subdirectories_of_saves(tmp_path, monkeypatch):
-    job = start(tmp_path, monkeypatch, image=["train.py"])
-    for name in ("latest", "step-2/tokenizer/vocab.json", "samples/1.png"):
-        job.script.write(name)
-    checkpoint(job, 2, "step-2/last.pt")
-    assert replace_pod(job).keys() == {"latest", "step-2/tokenizer/vocab.json", "step-2/last.pt"}
+    index = {f"{place}data/index"} if "data-1" in data else set()
+    assert replace_pod(job).keys() == {"a/last.pt", f"{place}split.json"} | index
+    assert (job.script.root / f"{place}data").exists() == bool(index)
+    checkpoint(job, 6, "a/last.pt")
+    assert read_newest_files(job.run).keys() == {"last.pt", "split.json", "data/index"}
 
 
-def test_crowded_subdirectory_does_not_stop_the_checkpoints(tmp_path, monkeypatch):
-    monkeypatch.setattr(disk, "MAX_FILES", 5)
-    job = start(tmp_path, monkeypatch)
-    for number in range(6):
-        job.script.write(f"a/samples/{number}.png")
+def test_early_files_are_withheld_once_the_script_has_failed_with_them(tmp_path, monkeypatch):
+    job = start(tmp_path, monkeypatch, early={"data/x": DATA, "state/downloaded": "yes"})
     checkpoint(job, 2, "a/last.pt")
-    assert job.read_stored() == {"last.pt": "2"}
-    assert any("a/samples is not stored" in cause for cause in list_findings(job))
+    assert "state/downloaded" in replace_pod(job)
+    job.stop(Ending.KILLED)
+    job.start()
+    assert "state/downloaded" in read_files(job), "a kill says nothing about the files"
+    job.stop(Ending.FAILED)
+    job.start()
+    assert read_files(job).keys() == {"a/last.pt"} and not (job.script.root / "state").exists()
+    assert any("starts without" in cause and "downloaded" in cause for cause in list_findings(job))
+
+
+def test_new_pod_without_a_checkpoint_starts_clean_and_the_earlier_files_stay(tmp_path, monkeypatch):
+    job = start(tmp_path, monkeypatch, early={"half.bin": "1"})
+    for attempt in (1, 2, 3):
+        job.script.write("log", str(attempt))
+        job.script.write(f"only-{attempt}")
+        job.stop(Ending.STOPPED)
+        assert replace_pod(job) == {}
+        job.step(1)
+    checkpoint(job, 2, "a/last.pt")
+    job.run.retention.delete_unused_chunks(
+        job.run.retention.take_inventory(4, job.lineage, datetime.now(UTC)), lambda: True
+    )
+    files = read_newest_files(job.run)
+    assert files.keys() == {
+        "last.pt",
+        "half.bin",
+        "only-1",
+        "only-2",
+        "only-3",
+        "log",
+        "attempt-1/log",
+        "attempt-2/log",
+    }
+    assert (files["log"], files["attempt-1/log"]) == (b"3", b"1")
+
+
+def test_half_a_download_of_a_resumed_pod_does_not_come_back(tmp_path, monkeypatch):
+    job = start(tmp_path, monkeypatch, early={"data/x": DATA, "split.json": "1"})
+    checkpoint(job, 2, "a/last.pt")
+    replace_pod(job)
+    job.script.write("data/first", "1")
+    job.stop(Ending.STOPPED)
+    assert replace_pod(job).keys() == {"a/last.pt", "split.json"} and not (job.script.root / "data").exists()
+
+
+def test_early_file_never_replaces_one_of_the_image(tmp_path, monkeypatch):
+    job = start(tmp_path, monkeypatch, image=["train.py", "state"], early={"train.py": "patched"})
+    job.script.write("state", "later")
+    checkpoint(job, 2, "a/last.pt")
+    job.replace_pod()
+    for name in ("train.py", "state"):
+        write_file(job.pods[0].root / name, "corrected")
+        os.utime(job.pods[0].root / name, (1, 1))
+    job.start()
+    assert read_files(job) == {"train.py": "corrected", "state": "later", "a/last.pt": "2"}
+
+
+def test_inputs_outside_the_output_directory_are_not_published(tmp_path, monkeypatch):
+    names = ("private/rows.csv", "notes", "logs/settings", "a/tokenizer/vocab")
+    job = start(tmp_path, monkeypatch, early=dict.fromkeys(names, "1"))
+    job.script.write("logs/loss")
+    checkpoint(job, 2, "a/last.pt")
+    published = select_results(merge_parts(open_newest_version(job.run))).files
+    assert {file.name for file in published} == {"last.pt", "tokenizer/vocab", "logs/settings", "logs/loss"}
+
+
+def test_found_file_of_another_namespace_is_not_restored(tmp_path, monkeypatch):
+    job = start(tmp_path, monkeypatch, early={"split.json": "1"})
+    checkpoint(job, 2, "a/last.pt")
+    verify = PathSigner.verify
+    monkeypatch.setattr(PathSigner, "verify", lambda *args: args[2].endswith("/a") and verify(*args))
+    assert replace_pod(job).keys() == {"a/last.pt"}
+    assert any("split.json is not restored" in cause for cause in list_findings(job))
+
+
+def test_unchanged_directories_are_not_read_for_each_save(tmp_path, monkeypatch):
+    for name, value in (
+        ("SMALL_WALK_ENTRIES", 0),
+        ("SMALL_DIRECTORY_ENTRIES", 3),
+        ("PAUSE_SECONDS_PER_ENTRY", 9),
+        ("TICK_NS", 0),
+    ):
+        monkeypatch.setattr(walker, name, value)
+    job = start(tmp_path, monkeypatch, early={f"a/data/{name}": "1" for name in "wxyz"})
+    checkpoint(job, 2, "a/last.pt")
+    job.script.write("a/data/x", "2")
+    checkpoint(job, 4, "a/last.pt")
+    assert job.read_stored()["data/x"] == "1"
+    job.stop()
+    assert read_newest_files(job.run)["data/x"] == b"2"
+
+
+@pytest.mark.parametrize("directory", ["samples", "."])
+@pytest.mark.parametrize("is_discovered", [False, True])
+def test_crowded_directory_does_not_stop_the_checkpoints(tmp_path, monkeypatch, is_discovered, directory):
+    for module in (disk, found_files):
+        monkeypatch.setattr(module, "MAX_FILES", 5)
+    job = start(tmp_path, monkeypatch) if is_discovered else SavingJob(tmp_path)
+    job.step(2)
+    with job.script.saving("a/last.pt"):
+        job.report_directory("a")
+        job.script.write("a/last.pt")
+        for number in range(6):
+            job.script.write(f"a/{directory}/{number}.png")
+    job.step(3, 6)
+    job.stop()
+    assert {name.removeprefix("a/") for name in read_newest_files(job.run)} == {"last.pt"}
+    assert not is_discovered or read_omitted(job) == {os.path.normpath(f"a/{directory}"): Cause.CROWDED}
+    assert any("is not stored" in cause for cause in list_findings(job))
 
 
 def test_pod_that_has_widened_differently_follows_the_first_pod(tmp_path, monkeypatch):

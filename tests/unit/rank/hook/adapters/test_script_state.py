@@ -48,10 +48,11 @@ def model():
 
 @pytest.fixture
 def start(model, tmp_path):
-    def start(callback, dataset=None):
+    def start(callback, dataset=None, begin_epoch=lambda: None):
         state = ScriptState(Conventions(("on_step_end",), "state", "on_save"), 1, lambda: list_datasets("a", dataset))
         state.read(tmp_path, 5)
         state.begin(model, [callback], ())
+        begin_epoch()
         state.put_back()
         return state
 
@@ -242,12 +243,14 @@ def test_time_is_shifted_by_each_pause(start, tmp_path, monkeypatch):
         assert (resumed.date - first.date) / timedelta(seconds=1) == pytest.approx(seconds, abs=60)
 
 
-def test_time_of_the_new_process_is_kept(start, tmp_path):
-    state = start(first := Callback(time.time() - 9))
-    first.count, first.value = 1, time.time()
+@pytest.mark.parametrize("clock", [time.time, time.perf_counter, time.monotonic_ns])
+def test_time_of_the_new_process_is_kept(start, tmp_path, clock):
+    state = start(first := Callback())
+    first.count, first.value = 1, clock()
     state.write(tmp_path, 5)
-    start(resumed := Callback(began := time.time() + 9))
-    assert vars(resumed) == {"count": 1, "value": began}
+    times = []
+    start(resumed := Callback(), begin_epoch=lambda: times.append(clock()) or setattr(resumed, "value", *times))
+    assert vars(resumed) == {"count": 1, "value": times[0]}
 
 
 class Resize:
