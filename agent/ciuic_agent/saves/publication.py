@@ -60,12 +60,12 @@ class ResultPublication:
         run = CheckpointRepository(open_store(store), store.prefix, compatibility_key="", job_uid=config.job_uid)
         publisher = Publisher(run, open_store(store), store.prefix, config.job_uid, self._note_progress)
         selection = publisher.publish()
-        if selection.files:
+        if selection.has_results:
             logger.info("the results are in %s", publisher.uri)
         examples = [omission.names[0] for omission in selection.omitted.list_unexpected()]
         return Publication(
             is_done=True,
-            uri=publisher.uri if selection.files else "",
+            uri=publisher.uri if selection.has_results else "",
             omitted_save_bytes=min(selection.omitted_save_bytes, 2**63 - 1),
             omitted_files=selection.omitted.count_unexpected(),
             omitted_example=repr(examples[0])[:MAX_TEXT_CHARACTERS] if examples else "",
