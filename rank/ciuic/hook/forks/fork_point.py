@@ -50,6 +50,7 @@ from ciuic.ipc.processes import ForkPoint
 from ciuic.system import procfs
 
 from .. import exits, registration, shell_scripts
+from ..installed_files import is_installed
 from ..launcher_support import hold_worker, is_warming_up
 from ..patching import after_import, before_call, log, run_fork_callbacks
 from ..resume import seeds
@@ -183,7 +184,7 @@ class _ForkPoint:
     def _trace(self, frame: FrameType, _event: str, _argument: object) -> Any:
         filename = frame.f_code.co_filename
         is_generated = filename.startswith("<") and frame.f_back is not None  # This excludes `python -c`.
-        if is_generated or (frame.f_globals.get("__name__") != "__main__" and imports.is_installed(filename)):
+        if is_generated or (frame.f_globals.get("__name__") != "__main__" and is_installed(filename)):
             return None
         self._check(self._is_computing, (frame,), {})
         return self._trace if self._is_watching else None
@@ -264,7 +265,7 @@ class _ForkPoint:
             self._fork()
 
     def _is_own_plugin(self, loader: Any, *_args: object) -> bool:
-        return self._importer.is_loading and not imports.is_installed(loader.path)
+        return self._importer.is_loading and not is_installed(loader.path)
 
     def _watch_files(self) -> None:
         for name in ("open", "stat", "lstat", "listdir", "scandir"):
@@ -419,7 +420,7 @@ class _ForkPoint:
                 path = os.path.abspath(object.__getattribute__(module, "__dict__").get("__file__"))
                 if os.path.getmtime(path) <= self._started_at:
                     self._inputs.setdefault(path, fork_points.describe_file(path))
-                elif not imports.is_installed(path):
+                elif not is_installed(path):
                     self._inputs[path] = "changed while it was imported"
         write_json(fork_points.get_inputs_file(Path(self._plan.directory), self._local_rank), self._inputs)
 

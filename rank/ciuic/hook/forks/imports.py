@@ -20,34 +20,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from ciuic.ipc.files import read_file
-
+from ..installed_files import is_installed
 from ..patching import guarded, log
 
 MAX_LATE_IMPORTS = 64
-_STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep  # noqa: PTH120
-_HOOK_PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 _bootstrap: Any = sys.modules["_frozen_importlib"]
-
-
-def is_installed(filename: str) -> bool:
-    """Return whether a file belongs to Python, to the hook or to a package that was not built from a local project."""
-    directory, separator, relative = filename.rpartition("-packages/")
-    if separator:
-        return relative.partition("/")[0] not in _list_local_packages(directory + separator)
-    is_generated = "/_remote_module_" in filename  # PyTorch writes this module to a temporary directory.
-    return is_generated or filename.startswith((_STANDARD_LIBRARY, _HOOK_PACKAGE, "<"))
-
-
-@functools.cache
-def _list_local_packages(directory: str) -> set[str]:
-    """Return the top-level files and directories that `pip install .` has put into a directory of packages."""
-    names: set[str] = set()
-    for origin in Path(directory).glob("*.dist-info/direct_url.json"):
-        if b"dir_info" in read_file(origin) and b"conda" not in read_file(origin.with_name("INSTALLER")):
-            paths = os.fsdecode(read_file(origin.with_name("RECORD"))).splitlines()
-            names.update(path.partition(",")[0].partition("/")[0] for path in paths)
-    return names
 
 
 def _is_own_package(name: str) -> bool:

@@ -82,7 +82,7 @@ def _read_state(name: str) -> object:
 
 
 def _is_called_by_script() -> bool:
-    from ..forks.imports import is_installed
+    from ..installed_files import is_installed
 
     frame: FrameType | None = sys._getframe()
     while frame is not None and str(frame.f_globals.get("__name__")).startswith("ciuic.hook."):
