@@ -65,8 +65,10 @@ class FoundFiles:
         self.periods = periods
         self.working_directory = os.path.realpath(working_directory)
         self.named = list_named_paths(config.command, self.working_directory)
-        self._temporary = {"/tmp", os.path.realpath(tempfile.gettempdir())}
-        common = {self.working_directory, os.path.realpath(os.path.expanduser("~")), *self._temporary}  # noqa: PTH111 - it never raises
+        temporary = {"/tmp", os.path.realpath(tempfile.gettempdir())}
+        self._flat = {"/", *(temporary - {self.working_directory, *self.named})}
+        """The places whose subdirectories belong to other programs."""
+        common = {self.working_directory, os.path.realpath(os.path.expanduser("~")), *temporary}  # noqa: PTH111 - it never raises
         self.common = {"/", *common, *list_ancestors(common)}
         """The directories that hold unrelated things."""
         self._barriers = {*_SYSTEM_PATHS, *map(os.path.realpath, own_directories), *config.persistent_paths}
@@ -164,7 +166,7 @@ class FoundFiles:
         stops.update(root for root, is_whole in disk.journal.roots.items() if is_whole)
         for place in sorted(disk.places):
             if find_container(place, stops) is None:
-                walk.add_place(place, stops, is_flat=place == "/" or place in self._temporary - self.named)
+                walk.add_place(place, stops, is_flat=place in self._flat)
         self._started_at = min(self._started_at, now)
         self._select(walk, now - self._started_at, is_decided=has_stepped)
 

@@ -1,6 +1,7 @@
 """Tests which directory a plain loop's saves make its output directory, and which of its files come back."""
 
 import os
+import tempfile
 from datetime import UTC, datetime
 
 import pytest
@@ -200,6 +201,14 @@ def test_half_a_download_of_a_resumed_pod_does_not_come_back(tmp_path, monkeypat
     job.script.write("data/first", "1")
     job.stop(Ending.STOPPED)
     assert replace_pod(job).keys() == {"a/last.pt", "split.json"} and not (job.script.root / "data").exists()
+
+
+@pytest.mark.parametrize("temporary", ["", "a"])
+def test_subdirectories_of_tmp_are_kept_only_if_the_command_works_there(tmp_path, monkeypatch, temporary):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "disk-0/out" / temporary))
+    job = start(tmp_path, monkeypatch, early={"a/logs/x": "1", "a/split.json": "2"})
+    checkpoint(job, 2, "a/last.pt")
+    assert replace_pod(job).keys() == {"a/last.pt", "a/split.json"} | (set() if temporary else {"a/logs/x"})
 
 
 def test_early_file_never_replaces_one_of_the_image(tmp_path, monkeypatch):
