@@ -20,6 +20,7 @@ class Cause(enum.StrEnum):
     CORE_DUMP = "it is a core dump"
     CREDENTIAL_NAME = "it has the name of a credential"
     LOGIN = "it has the name of a credential, and was written before the first step"
+    DELAYED = "its newest files had yet to be uploaded"
     SEARCH_LIMIT = "the search ends after 2,000,000 files"
     CROWDED = "the directory has too many files"
     UNREADABLE = "it cannot be read"
@@ -40,6 +41,7 @@ _EXPECTED = frozenset(
         Cause.DATA,
         Cause.HIDDEN,
         Cause.LOGIN,
+        Cause.DELAYED,
         Cause.CORE_DUMP,
         Cause.OLDER_SAVE,
         Cause.LARGE_SAVE,

@@ -6,8 +6,11 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ciuic_agent.saves.patterns import find_container, is_pointer, is_within_any, list_ancestors
-from ciuic_store.parts import CheckpointPart, FileRole, SaveKind, list_older_numbered_saves, mask_numbers
+from ciuic_store.omissions import Cause, Omissions
+from ciuic_store.parts import CheckpointPart, FileRole, Places, SaveKind, list_older_numbered_saves, mask_numbers
 
 MIN_COMMIT_BYTES = 4 * 1024**2
 UPDATE_BYTES = 1024**3
@@ -53,6 +56,14 @@ def list_deferrable(part: CheckpointPart, reported: Iterable[str]) -> list[str]:
     of_save -= {name for name in empty if part.get_path(name).rpartition("/")[0] in directories}
     versions = {name: others[name].version for name in others.keys() - of_save}
     return sorted(versions, key=lambda name: (versions[name].modified_ns, -versions[name].size_bytes, name))
+
+
+def name_backlog(part: CheckpointPart, postponed: Iterable[str]) -> CheckpointPart:
+    """Return a stored part that names the directories of the postponed paths, for a restore and for `download`."""
+    places = part.places or Places()
+    omitted = Omissions(places.omitted)
+    omitted.add(Cause.DELAYED, *sorted({part.get_path(name).rpartition("/")[0] for name in postponed}))
+    return replace(part, places=replace(places, omitted=omitted.list_all()))
 
 
 def follow_backlog(known: Backlog | None, part: CheckpointPart, postponed: Iterable[str], now: float) -> Backlog | None:

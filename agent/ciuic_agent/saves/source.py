@@ -35,7 +35,14 @@ from ciuic_agent.checkpoints.source import (
 )
 from ciuic_agent.peers.group import PodGroup
 from ciuic_agent.saves.attempt import UPDATE_SECONDS, Attempt
-from ciuic_agent.saves.backlog import UPDATE_BYTES, Backlog, choose_commit_bytes, follow_backlog, list_deferrable
+from ciuic_agent.saves.backlog import (
+    UPDATE_BYTES,
+    Backlog,
+    choose_commit_bytes,
+    follow_backlog,
+    list_deferrable,
+    name_backlog,
+)
 from ciuic_agent.saves.disk import Disk, find_state_dir
 from ciuic_agent.saves.patterns import MAX_NAMED_FILES, name_files
 from ciuic_agent.saves.periods import PeriodLog
@@ -487,7 +494,7 @@ class ScriptSource(CheckpointSource):
         self._backlog = follow_backlog(self._backlog, local.part, writer.postponed, time.monotonic())
         if attempt is not None and writer.postponed:
             attempt.update_at = time.monotonic()
-        return stored
+        return name_backlog(stored, writer.postponed) if writer.postponed else stored
 
     def abandon(self, checkpoint: CheckpointId) -> None:
         with self._disk.access():

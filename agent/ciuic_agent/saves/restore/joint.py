@@ -57,6 +57,7 @@ from ciuic_store.backends.transfers import run_concurrently
 from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.omissions import Cause
 from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileRole
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.tiers import list_missing
@@ -239,6 +240,10 @@ class JointRestore:
                 " first step, perhaps because the data beside them was too large to be kept."
             )
             self.findings.append(Finding(cause, "If it cannot create them again, put its data on a volume."))
+        delayed = [path for path in plan.list_omitted(Cause.DELAYED) if not self.disk.is_persistent(path)]
+        if delayed and self.disk.is_new:
+            cause = f"A new pod lacks the newest files in {name_files(delayed)}, which had yet to be uploaded."
+            self.findings.append(Finding(cause, "If a resume needs them, write them in the same step as the save."))
         if plan.unsigned:
             cause = f"{name_files(plan.unsigned)} is not restored, because it comes from another namespace or cluster."
             self.findings.append(Finding(cause, "If the script needs it, download it and add it to the job."))
@@ -315,7 +320,7 @@ class JointRestore:
         directories = [*stage_directories, *plan.list_other_roots()]
         if plan.root != plan.workspace or plan.part.has_directory:
             directories.append(plan.root)
-        with_data = list_ancestors(plan.list_data())  # The script is going to download it again.
+        with_data = list_ancestors(plan.list_omitted(Cause.DATA))  # The script is going to download it again.
         for directory in directories:
             self.disk.open(directory, is_stage=directory in stage_directories and directory not in with_data)
         self.disk.places.update(plan.places)

@@ -159,14 +159,16 @@ class RestorePlan:
         )
         return (Finding(cause, "Put that directory on a larger disk, or on a volume that all pods share."),)
 
-    def list_data(self) -> list[str]:
-        """Return the first entries that each pod has left out as data."""
+    def list_omitted(self, cause: Cause) -> list[str]:
+        """Return the first paths that each pod has left out for a cause."""
         omitted = (omission for part in self.parts.values() if part.places for omission in part.places.omitted)
-        return [name for omission in omitted if omission.reason == Cause.DATA for name in omission.names]
+        return sorted({name for omission in omitted if omission.reason == cause for name in omission.names})
 
     def list_early_files(self) -> list[str]:
         """Return the early files if any data was left out, because one of them may then be its marker."""
-        return [path for path, file in self.files.items() if file.entry.is_early] if self.list_data() else []
+        return (
+            [path for path, file in self.files.items() if file.entry.is_early] if self.list_omitted(Cause.DATA) else []
+        )
 
     def skip_foreign_state(self) -> "RestorePlan":
         """Return the plan for a checkpoint that is not going to be loaded.

@@ -369,6 +369,15 @@ def test_files_come_back_and_only_large_data_goes(seed: int, tmp_path: Path) -> 
     assert not {name for name in names ^ names_with_large_data if Path(name).name not in may_go}
 
 
+@pytest.mark.parametrize("seed", SEEDS)
+def test_slow_store_delays_only_files_that_the_job_names(seed: int, tmp_path: Path) -> None:
+    program = generate(seed)
+    place = random.Random(seed).choice((program.output, "work", "reports"))
+    samples = (File(f"{place}/rollouts/{step}.bin", {step: "w"}, size_bytes=2 * MIB) for step in range(1, 8))
+    with running(replace(program, files=(*program.files, *samples), bytes_per_second=MIB / 2), tmp_path / "job") as run:
+        run.play()
+
+
 @pytest.mark.parametrize(("kind", "place"), [("loop", "work/out"), ("framework", "reports")])
 def test_commits_do_not_fall_ever_further_behind(kind: str, place: str, tmp_path: Path) -> None:
     steps = range(1, 12 * SAVE_INTERVAL)
