@@ -26,7 +26,8 @@ FIXED_TYPES = (
     inspect.NoneType,
 )
 SELF_TRUNCATING = re.compile(
-    r"adapters\.name|divergence\.cause|(adapters|restore_failed|rollback)\.message|.*(findings\W*|defect|limitation|obstacle|problem)\.(cause|remedy)"
+    r"adapters\.name|divergence\.cause|(adapters|restore_failed|rollback)\.message"
+    r"|.*(findings\W*|defect|limitation|obstacle|problem|refused_start)\.(cause|remedy)"
 )
 """These records cannot import msgspec, so they truncate their own messages."""
 REPORT = training_report(0)

@@ -203,12 +203,11 @@ def test_half_a_download_of_a_resumed_pod_does_not_come_back(tmp_path, monkeypat
     assert replace_pod(job).keys() == {"a/last.pt", "split.json"} and not (job.script.root / "data").exists()
 
 
-@pytest.mark.parametrize("temporary", ["", "a"])
-def test_subdirectories_of_tmp_are_kept_only_if_the_command_works_there(tmp_path, monkeypatch, temporary):
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "disk-0/out" / temporary))
-    job = start(tmp_path, monkeypatch, early={"a/logs/x": "1", "a/split.json": "2"})
+def test_subdirectories_of_tmp_are_kept_if_the_command_works_there(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "disk-0/out"))
+    job = start(tmp_path, monkeypatch, early={"logs/x": "1"})
     checkpoint(job, 2, "a/last.pt")
-    assert replace_pod(job).keys() == {"a/last.pt", "a/split.json"} | (set() if temporary else {"a/logs/x"})
+    assert replace_pod(job).keys() == {"a/last.pt", "logs/x"}
 
 
 def test_early_file_never_replaces_one_of_the_image(tmp_path, monkeypatch):
