@@ -3,9 +3,10 @@ root."""
 
 import io
 import os
+import re
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -208,6 +209,14 @@ OUTER = st.sampled_from(
 )
 TARGETS = st.just("") | WORDS | OUTER | st.just("../../victim")
 ROOTS = st.just("BASE/pod/output") | OUTER | WORDS.map("BASE/pod/output/{}".format)
+REFUSALS = (RestoreRefusedError, DamagedCheckpointError, ExportError, OSError)
+
+
+def is_harmless(files: dict[str, str], root: str, stage: str | None) -> bool:
+    """Return whether an index has only regular files with plain names, in the job's own directory."""
+    are_plain = all(re.fullmatch(r"[ab](/[ab])*", name) and not link for name, link in files.items())
+    is_nested = any(name.startswith(f"{other}/") for name in files for other in files)
+    return bool(files) and are_plain and not is_nested and root == "BASE/pod/output" and stage is None
 
 
 @settings(max_examples=120, deadline=None, derandomize="HYPOTHESIS_EXAMPLES" not in os.environ)
@@ -225,7 +234,12 @@ ROOTS = st.just("BASE/pod/output") | OUTER | WORDS.map("BASE/pod/output/{}".form
 @example(files={"BASE/victim/a": ""}, root="BASE/pod/output", stage=None, use="automatic")
 @example(files={".": ""}, root="BASE/pod/output", stage=None, use="own")
 @example(files={"a": "b/..", "b": "."}, root="BASE/pod/output", stage=None, use="export")
+@example(files={"a/b": "", "b": ""}, root="BASE/pod/output", stage=None, use="own")
+@example(files={"a/b": "", "b": ""}, root="BASE/pod/output", stage=None, use="automatic")
+@example(files={"a/b": "", "b": ""}, root="BASE/pod/output", stage=None, use="export")
 def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str | None, use: str) -> None:
+    """A harmless index must be restored, or a restore that always fails would pass too."""
+    must_restore = is_harmless(files, root, stage)
     with protect_all_but("volume", "pod") as base:
 
         def expand(text: str) -> str:
@@ -238,7 +252,7 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
         stages = (TrainingStage("1", "Test", expand(stage) if stage else None),)
         files = {expand(name): expand(link) for name, link in files.items()}
         run = commit(base, expand(root), files, "a guessed key", stages=stages, has_discovered_root=True)
-        with suppress(RestoreRefusedError, DamagedCheckpointError, ExportError, OSError):
+        with nullcontext() if must_restore else suppress(*REFUSALS):
             if use == "own":
                 restore_in_new_pod(run, output)
             elif use == "export":
@@ -251,6 +265,9 @@ def test_restore_stays_in_its_root(files: dict[str, str], root: str, stage: str 
                 place_files(saves.begin_restore(DIRECTIVE, lambda: True).confine(plan, is_automatic=True))
         assert set(list_escaping_links(output)) <= {output / "old"}
         assert not list_escaping_links(unpacked)
+        if must_restore:
+            target = output if use == "own" else unpacked
+            assert [(target / name).read_text() for name in files] == ["planted"] * len(files)
 
 
 @pytest.mark.parametrize("key", [None, "the key of another namespace"])

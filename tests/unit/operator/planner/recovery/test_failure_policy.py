@@ -432,7 +432,7 @@ def test_pods_stay_with_the_only_copy_of_files(spec: dict[str, Any], keeps_pods:
     job = FailingJob(spec, free_nodes=1).train(10)
     if spec.get("checkpoint"):
         job.train(10, 10)
-    assert (list_replacements(job, BUG, 4) == [""] * 4) == keeps_pods
+    assert list_replacements(job, BUG, 4) == ([""] * 4 if keeps_pods else ["", "node", "all pods", "all pods"])
     assert any("keeps its pods" in message for message in job.messages) == keeps_pods
 
 
@@ -451,11 +451,16 @@ def test_automatic_save_without_a_store_keeps_its_pods_until_the_last_restart() 
     assert list_replacements(job.train(10, 10, is_automatic=True), BUG, 6) == [*[""] * 5, "all pods"]
 
 
-@pytest.mark.parametrize("has_run_long", [False, True])
-def test_script_with_an_empty_store_keeps_its_pods_only_if_it_has_run_for_long(has_run_long: bool) -> None:
+@pytest.mark.parametrize(
+    ("has_run_long", "replacements"), [(False, ["", "", "all pods", "all pods"]), (True, [""] * 4)]
+)
+def test_script_with_an_empty_store_keeps_its_pods_only_if_it_has_run_for_long(
+    has_run_long: bool, replacements: list[str]
+) -> None:
     job = FailingJob().train(5)
     job.status = update_status(job.status, min_uptime_reached=has_run_long)
-    assert (list_replacements(job, BUG, 4) == [""] * 4) == has_run_long
+    assert list_replacements(job, BUG, 4) == replacements
+    assert any("keeps its pods" in message for message in job.messages) == has_run_long
 
 
 def test_local_run_keeps_its_agent() -> None:
