@@ -15,7 +15,7 @@ from aiohttp import web
 @dataclass(frozen=True)
 class Reply:
     status: int = 200
-    body: str = '{"errcode":0,"errmsg":"ok","code":0}'
+    body: str = '{"errcode":0,"errmsg":"ok","code":0,"ok":true}'
     headers: dict[str, str] = field(default_factory=dict)
     hangs: bool = False
     chunked: bool = False

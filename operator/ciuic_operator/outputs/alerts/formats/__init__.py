@@ -21,7 +21,7 @@ FORMATS = {
     ReceiverType.WECOM: Format(wecom.build_request, wecom.check_response),
     ReceiverType.DINGTALK: Format(dingtalk.build_request, dingtalk.check_response),
     ReceiverType.FEISHU: Format(feishu.build_request, feishu.check_response),
-    ReceiverType.SLACK: Format(slack.build_request, check_http_status),
+    ReceiverType.SLACK: Format(slack.build_request, slack.check_response),
     ReceiverType.WEBHOOK: Format(webhook.build_request, check_http_status),
     ReceiverType.ALERTMANAGER: Format(alertmanager.build_request, check_http_status),
 }

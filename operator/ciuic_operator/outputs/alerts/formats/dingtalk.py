@@ -14,20 +14,24 @@ from .http import DeliveryResult, Request, Response, check_error_code, encode_js
 from .truncation import Content, escape_markdown, fit_message, format_code, format_rows
 
 LIMIT_BYTES = 18_000
-"""The text limit leaves a margin below DingTalk's limit of 20,000 bytes per request body."""
+"""This limit leaves a margin below DingTalk's limit of 20,000 bytes per request body."""
 RETRYABLE_CODES = frozenset({-1, 130101, 410100, 660026})
 """These DingTalk error codes mean that the system is busy or the limit of 20 messages per minute was exceeded."""
 
 
 def build_request(message: Message, secrets: Secrets, now: datetime) -> Request:
-    content = fit_message(message, lambda content: len(render_markdown(content).encode()), LIMIT_BYTES)
+    content = fit_message(message, lambda content: len(_encode_body(content)), LIMIT_BYTES)
+    return Request(url=sign_url(secrets, now), body=_encode_body(content))
+
+
+def _encode_body(content: Content) -> bytes:
     # DingTalk only notifies users listed in `at`, not those mentioned in the text.
     body = {
         "msgtype": "markdown",
         "markdown": {"title": escape_markdown(content.title), "text": render_markdown(content)},
         "at": {"isAtAll": False},
     }
-    return Request(url=sign_url(secrets, now), body=encode_json(body))
+    return encode_json(body)
 
 
 def sign_url(secrets: Secrets, now: datetime) -> str:

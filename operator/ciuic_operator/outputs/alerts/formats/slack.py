@@ -1,5 +1,7 @@
 """Formats alerts for a Slack incoming webhook as mrkdwn blocks with a notification text."""
 
+import json
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -8,7 +10,7 @@ from ciuic_operator.outputs.alerts.model import Message
 from ciuic_operator.outputs.alerts.redaction import Secrets
 from ciuic_operator.outputs.alerts.render import RenderedAlert
 
-from .http import Request, encode_json
+from .http import SENT, DeliveryResult, DeliveryStatus, Request, Response, check_http_status, encode_json
 from .truncation import Content, collapse_to_line, defang, fit_message, format_rows
 
 SECTION_CHARACTERS = 3000
@@ -58,3 +60,20 @@ def escape_text(text: str) -> str:
 def _escape_markup(text: str) -> str:
     """Escape Slack's control characters and backticks, so that text cannot form mentions, links or code spans."""
     return collapse_to_line(text).replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;").replace("`", "ˋ")
+
+
+def check_response(response: Response) -> DeliveryResult:
+    """Classify an alert delivery. A 200 from a proxy or login page does not prove it, so the body must confirm it."""
+    by_status = check_http_status(response)
+    if by_status != SENT or _is_confirmation(response.body):
+        return by_status
+    return DeliveryResult(DeliveryStatus.RETRY, f"the response is not ok: {' '.join(response.body.split())}")
+
+
+def _is_confirmation(text: str) -> bool:
+    # Zulip and Rocket.Chat accept Slack's format, but confirm in JSON. A retry would repeat the alert there.
+    with suppress(ValueError, RecursionError):
+        match json.loads(text):
+            case {"ok": True} | {"success": True}:
+                return True
+    return text.strip() == "ok"

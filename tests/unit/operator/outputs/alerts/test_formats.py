@@ -92,6 +92,13 @@ class TestLimits:
                 blocks = json.loads(request.body)["blocks"]
                 assert len(blocks) <= 50 and all(len(block["text"]["text"]) <= 3000 for block in blocks)
 
+    @pytest.mark.parametrize("kind", [ReceiverType.DINGTALK, ReceiverType.FEISHU])
+    def test_size_limit_counts_the_escapes_of_json(self, kind: ReceiverType) -> None:
+        quoted = replace(RESTARTING, namespace="other", cause='"\\' * 1000)
+        flood = replace(FAILED, job="j" * 50, namespace="n" * 63)
+        body = build_request(kind, make_message(*[quoted] * 5, *[flood] * 195)).body
+        assert 15_000 < len(body) < 20_000
+
     @pytest.mark.parametrize("kind", CHATS)
     def test_flood_does_not_hide_details_of_another_namespace(self, kind: ReceiverType) -> None:
         spam = replace(FAILED, namespace="hostile", job="j" * 50)
@@ -238,6 +245,11 @@ RESPONSES = [
     (ReceiverType.FEISHU, 400, '{"code":19021,"msg":"sign match fail"}', DeliveryStatus.UNKNOWN),
     (ReceiverType.FEISHU, 429, '{"code":99991400,"msg":"request trigger frequency limit"}', DeliveryStatus.RETRY),
     (ReceiverType.SLACK, 200, "ok", DeliveryStatus.SENT),
+    (ReceiverType.SLACK, 200, '{"ok":true}', DeliveryStatus.SENT),
+    (ReceiverType.SLACK, 200, '{"success":true}', DeliveryStatus.SENT),
+    (ReceiverType.SLACK, 200, '{"ok":false,"error":"not_authed"}', DeliveryStatus.RETRY),
+    (ReceiverType.SLACK, 200, "<html>please log in, ok</html>", DeliveryStatus.RETRY),
+    (ReceiverType.SLACK, 200, "", DeliveryStatus.RETRY),
     (ReceiverType.SLACK, 429, "rate_limited", DeliveryStatus.RETRY),
     (ReceiverType.SLACK, 403, "invalid_token", DeliveryStatus.REJECTED),
     (ReceiverType.WEBHOOK, 204, "", DeliveryStatus.SENT),
