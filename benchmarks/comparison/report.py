@@ -1,4 +1,4 @@
-"""Turns the recorded runs into the tables of docs/measurements/comparison.md and the READMEs, and into the chart."""
+"""Turns the recorded runs into the tables of docs/measurements/comparison.md and into the chart."""
 
 import math
 import re
@@ -8,7 +8,7 @@ from benchmarks.comparison import model
 from benchmarks.comparison.chart import render_chart
 from benchmarks.comparison.costs import DAY_SECONDS, HOUR_SECONDS, Costs, measure_costs
 from benchmarks.comparison.results import FULL, Fault, Results, Schedule
-from benchmarks.comparison.rows import DEFAULT, PAIRS, TUNED, Row
+from benchmarks.comparison.rows import PAIRS, Row
 from benchmarks.fault_matrix.report import render_table
 from tests.support import ROOT, benchmark_report
 
@@ -18,13 +18,6 @@ RATES = {
     "A fault in 6 hours": 6 * HOUR_SECONDS,
     "A fault per day": DAY_SECONDS,
     "No fault": math.inf,
-}
-CHINESE_HEADER = ("**计算值：** 长时间训练损失的时间", "每小时一次故障", "每 6 小时一次", "每天一次", "没有故障")
-CHINESE_TITLES = {
-    DEFAULT.ours: "DeepSeekJob，两个标签",
-    DEFAULT.peer: "JobSet 中的 torchrun",
-    TUNED.ours: "DeepSeekJob，调优后",
-    TUNED.peer: "JobSet 中的 torchrun，调优后",
 }
 CHART_DESCRIPTION = "Steps over time. Each fault is a level line, and repeated steps are a drop."
 
@@ -71,15 +64,9 @@ def render_idle_times(rows: dict[Row, Costs]) -> str:
     return render_table(("**Measured:** idle time", *(fault.capitalize() for fault in Fault)), lines)
 
 
-def render_losses(rows: dict[Row, Costs], *, in_chinese: bool = False) -> str:
-    lines = [
-        [
-            CHINESE_TITLES[row] if in_chinese else row.title,
-            *(format_loss(costs, seconds) for seconds in RATES.values()),
-        ]
-        for row, costs in rows.items()
-    ]
-    return render_table(CHINESE_HEADER if in_chinese else ("**Calculated:** time lost in a long run", *RATES), lines)
+def render_losses(rows: dict[Row, Costs]) -> str:
+    lines = [[row.title, *(format_loss(costs, seconds) for seconds in RATES.values())] for row, costs in rows.items()]
+    return render_table(("**Calculated:** time lost in a long run", *RATES), lines)
 
 
 def render_defeats(rows: dict[Row, Costs]) -> str:
@@ -143,12 +130,9 @@ def fill_blocks(name: str, **blocks: str) -> str:
 
 
 def render_pages(results: Results) -> dict[str, str]:
-    """Return the new text of each page and of the chart, by its path in the repository."""
+    """Return the new text of the page and of the chart, by their paths in the repository."""
     page = "docs/measurements/comparison.md"
-    rows = measure_rows(results, FULL)
     return {
-        "README.md": fill_blocks("README.md", comparison=render_losses(rows)),
-        "README.zh-CN.md": fill_blocks("README.zh-CN.md", comparison=render_losses(rows, in_chinese=True)),
         page: fill_blocks(page, comparison=render_measurements(results, FULL), estimate=render_estimate(read_rates())),
         "docs/images/comparison.svg": render_chart(results, FULL),
     }
