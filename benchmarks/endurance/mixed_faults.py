@@ -286,7 +286,9 @@ def measure() -> str:
         "That recovery takes longer.",
         "",
         "A recovery lasts from the start of the fault's injection until the status shows the next step.",
-        "For a hang, it includes the [wait for progress](../scripts/heartbeats.md#hang-limits).",
+        "The hang is a rank that is stopped with SIGSTOP, which has a"
+        " [short limit](../scripts/heartbeats.md#hang-limits).",
+        "A rank that sleeps is restarted much later, as in the [comparison](comparison.md).",
         "",
         *render_recoveries(observations),
         "",
