@@ -389,5 +389,5 @@ def test_download_errors_name_the_remedy(tmp_path: Path, monkeypatch: pytest.Mon
         assert download("org/tiny", None).name == commit
     assert heartbeats
     assert download("org/tiny", commit).name == commit, "a restart in the same pod does not need the Hub"
-    with pytest.raises(ConfigurationError, match=r"cannot download org/other from http.* set HF_ENDPOINT to a mirror"):
+    with pytest.raises(ConfigurationError, match=r"cannot download org/other from http.* the proxy and HF_ENDPOINT"):
         download("org/other", None)

@@ -4,7 +4,7 @@ import hashlib
 import json
 import shutil
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -22,6 +22,10 @@ class Mirror:
     page_size: int = 1000
     origin_url: str = ""
     """The server that the link to a listing's next page names, as with hf-mirror.com (hf-mirror-site issue 65)."""
+    fail: Callable[[str], int | None] = lambda path: None
+    """Returns the status with which a request fails, if it does. It may also block."""
+    xet_hash: str | None = None
+    """The listing offers all files through Xet with this hash, although the mirror lacks Xet's API."""
 
     def publish(self, directory: Path) -> str:
         """Move `main` to a new commit with the files of `directory`, and return the commit."""
@@ -38,6 +42,9 @@ def serve_mirror(model_id: str, host: str = "127.0.0.1") -> Iterator[Mirror]:
         def do_GET(self) -> None:
             path = unquote(urlsplit(self.path).path)
             mirror.requests.append(f"{self.command} {path}")
+            if status := mirror.fail(path):
+                self._start(status, 0, {"X-Error-Message": "The mirror says no"})
+                return
             _, found, rest = path.partition(f"/{model_id}")
             action, revision, name = (*rest.split("/", 3)[1:], "", "", "")[:3]
             commit = list(mirror.commits)[-1] if revision in ("", "main") else revision
@@ -56,6 +63,9 @@ def serve_mirror(model_id: str, host: str = "127.0.0.1") -> Iterator[Mirror]:
                 {"type": "file", "path": name, "size": file.stat().st_size, "oid": _hash(commit, name)}
                 for name, file in files.items()
             ]
+            for entry in tree if mirror.xet_hash else ():
+                lfs = {"oid": entry["oid"], "size": entry["size"], "pointerSize": 130}
+                entry.update(xetHash=mirror.xet_hash, lfs=lfs)
             start = int(parse_qs(urlsplit(self.path).query).get("cursor", ["0"])[0])
             end = start + mirror.page_size
             link = f'<{mirror.origin_url or mirror.url}{urlsplit(self.path).path}?cursor={end}>; rel="next"'

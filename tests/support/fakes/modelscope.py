@@ -21,6 +21,9 @@ def serve_modelscope(repository: str) -> Iterator[Mirror]:
             url = urlsplit(self.path)
             query = dict(parse_qsl(url.query))
             mirror.requests.append(query.get("FilePath", url.path))
+            if status := mirror.fail(url.path):
+                self._send(status, b"{}")
+                return
             commit = list(mirror.commits)[-1] if query.get("Revision") == "master" else query.get("Revision", "")
             if f"/{repository}/" not in url.path or commit not in mirror.commits:
                 self._send(404, b'{"Code": 10010205001, "Message": "not found", "Success": false}')

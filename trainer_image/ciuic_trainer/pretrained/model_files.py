@@ -1,11 +1,13 @@
 """Selects the small files of a model repository: its configuration, tokenizer, chat templates, code and license."""
 
 import hashlib
+from collections.abc import Collection
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from ciuic_trainer.data.dataset import TOKENIZER, TOKENIZER_CONFIG
 from ciuic_trainer.errors import ConfigurationError, MissingInputError
-from ciuic_trainer.model.weight_files import ADAPTER_CONFIG, FIELD
+from ciuic_trainer.model.weight_files import ADAPTER_CONFIG, CONFIG, FIELD, INDEX
 from ciuic_trainer.storage import Folder
 
 PATTERNS = ("*.json", "*.txt", "*.model", "*.tiktoken", "*.jinja", "*.py", "LICENSE*", "NOTICE*")
@@ -22,6 +24,22 @@ IGNORED_PATTERNS = (
 """These files are hidden, or describe weights or a training run that an export does not contain."""
 GENERATION_CONFIG = "generation_config.json"
 CHAT_TEMPLATES_PATTERN = "additional_chat_templates/*.jinja"
+ESSENTIAL_PATTERNS = (
+    CONFIG,
+    ADAPTER_CONFIG,
+    GENERATION_CONFIG,
+    INDEX,
+    TOKENIZER,
+    TOKENIZER_CONFIG,
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "chat_template.jinja",
+    CHAT_TEMPLATES_PATTERN,
+)
+"""transformers caches these files of every model that has them. Without one, the model could load with other
+settings."""
+VOCABULARY_FILES = ("tokenizer.model", "vocab.txt", "vocab.json", "merges.txt")
+"""Without a tokenizer.json, these are essential too. transformers would create an empty tokenizer."""
 
 
 def is_model_file(name: str) -> bool:
@@ -30,6 +48,15 @@ def is_model_file(name: str) -> bool:
         return name.count("/") == 1
     is_ignored = any(fnmatchcase(name, pattern) for pattern in IGNORED_PATTERNS)
     return not is_ignored and any(fnmatchcase(name, pattern) for pattern in PATTERNS)
+
+
+def has_essential_files(directory: Path, listing: Collection[str] | None) -> bool:
+    """Return whether a cached commit is usable. `listing` has the paths of all its files, or is None if unknown."""
+    if listing is None:  # transformers caches no listing for a model with one weight file.
+        return any((directory / name).is_file() for name in (TOKENIZER, *VOCABULARY_FILES, ADAPTER_CONFIG))
+    patterns = ESSENTIAL_PATTERNS if TOKENIZER in listing else (*ESSENTIAL_PATTERNS, *VOCABULARY_FILES)
+    essential = [name for name in listing if any(fnmatchcase(name, pattern) for pattern in patterns)]
+    return bool(essential) and all((directory / name).is_file() for name in essential)
 
 
 def read_model_files(folder: Folder) -> dict[str, bytes]:

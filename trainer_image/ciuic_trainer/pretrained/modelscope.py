@@ -2,7 +2,6 @@
 
 import hashlib
 import os
-import re
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -18,8 +17,9 @@ from ciuic_api.training.model import MODELSCOPE_SCHEME
 from ciuic_api.wire.agent_config import CACHE_ENV
 from ciuic_trainer.errors import ResourceError
 
+from .revisions import COMMIT
+
 DEFAULT_BRANCH = "master"
-_COMMIT = re.compile(r"[0-9a-f]{40}")
 
 
 class RemoteFile(NamedTuple):
@@ -27,19 +27,36 @@ class RemoteFile(NamedTuple):
     sha256: str | None
 
 
-def list_files(name: str, kind: str, revision: str | None, field: str) -> tuple[str, dict[str, RemoteFile]]:
+def fetch_commit(name: str, kind: str, revision: str, field: str) -> str:
+    """Ask for the commit of a revision. It is the revision if the server names none. Raises ConfigurationError."""
+    return _list_files(name, kind, revision, field)[0]
+
+
+def read_cached_sizes(name: str, kind: str, commit: str) -> dict[str, int] | None:
+    """Return the size in bytes of each file of a commit, or None if the cache lacks its listing."""
+    if not (COMMIT.fullmatch(commit) and _get_listing_path(name, kind, commit).exists()):
+        return None
+    return fetch_sizes(name, kind, commit, "")
+
+
+def fetch_sizes(name: str, kind: str, commit: str, field: str) -> dict[str, int]:
+    """Return the size in bytes of each file of a commit. Raises ConfigurationError."""
+    return {path: file.size_bytes for path, file in _list_files(name, kind, commit, field)[1].items()}
+
+
+def _list_files(name: str, kind: str, revision: str, field: str) -> tuple[str, dict[str, RemoteFile]]:
     """Return the commit and the files of a repository, whose `kind` is model or dataset. Raises ConfigurationError.
 
     The commit is the requested revision if the server names none. No request is sent for a commit that was listed
     before.
     """
-    revision = unquote(revision or DEFAULT_BRANCH)
-    if _COMMIT.fullmatch(revision) and (cached := _get_listing_path(name, kind, revision)).exists():
+    revision = unquote(revision)
+    if COMMIT.fullmatch(revision) and (cached := _get_listing_path(name, kind, revision)).exists():
         return revision, msgspec.json.decode(cached.read_bytes(), type=dict[str, RemoteFile])
     with _connect(name, kind, revision, field) as api:
         entries = api.legacy.list_repo_files(name.removeprefix(MODELSCOPE_SCHEME), kind, revision)
         files = _index_files(entries)
-        if not _COMMIT.fullmatch(revision):
+        if not COMMIT.fullmatch(revision):
             revision = _find_commit(api, name, kind, entries) or revision
         path = _get_listing_path(name, kind, revision)
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -52,13 +69,13 @@ def list_files(name: str, kind: str, revision: str | None, field: str) -> tuple[
 def download_files(
     name: str,
     kind: str,
-    revision: str | None,
+    revision: str,
     patterns: Sequence[str],
     ignored: Sequence[str],
     on_progress: Callable[[], object],
     field: str,
-) -> Path:
-    """Download the matching files and return their directory, whose name is the commit. Raises ConfigurationError."""
+) -> None:
+    """Download the matching files that the cache lacks. Raises ConfigurationError."""
 
     class Heartbeat:
         """Reports received data as progress, so that a long download does not count as a hang."""
@@ -72,7 +89,7 @@ def download_files(
         def end(self) -> None:
             pass
 
-    commit, files = list_files(name, kind, revision, field)
+    commit, files = _list_files(name, kind, revision, field)
     directory = get_directory(name, kind, commit)
     with _connect(name, kind, commit, field) as api:
         directory.mkdir(parents=True, exist_ok=True)
@@ -83,7 +100,7 @@ def download_files(
             if not (directory / path).exists():
                 _link_cached_file(api, name, kind, path, file, directory / path, on_progress)
             # The client would read a cached file again to verify it. It has done so before giving the file its name.
-            if not (_COMMIT.fullmatch(commit) and (directory / path).is_file()):
+            if not (COMMIT.fullmatch(commit) and (directory / path).is_file()):
                 api.downloader.download_file(
                     name.removeprefix(MODELSCOPE_SCHEME),
                     kind,
@@ -96,7 +113,6 @@ def download_files(
                     progress_callbacks=[Heartbeat],
                 )
             on_progress()
-    return directory
 
 
 def _link_cached_file(
@@ -133,7 +149,7 @@ def _find_commit(api: Any, name: str, kind: str, entries: Sequence[dict[str, Any
 
     newest = max(entries, key=lambda entry: entry.get("CommittedDate") or 0, default={})
     commit: str = newest.get("Revision") or ""
-    if not _COMMIT.fullmatch(commit):
+    if not COMMIT.fullmatch(commit):
         return None
     try:
         committed = api.legacy.list_repo_files(name.removeprefix(MODELSCOPE_SCHEME), kind, commit)

@@ -145,8 +145,9 @@ class ModelReader:
         if hub.is_model_id(name):
             commit = self._resolve_commit(name, saved_revision or revision)
             directory = hub.download_model_files(name, commit, progress.heartbeat)
-            may_be_either = all((directory / file).is_file() for file in (CONFIG, ADAPTER_CONFIG))
-            files = hub.list_file_sizes(name, commit) if may_be_either else LocalFolder(directory).list_files()
+            files = list(LocalFolder(directory).list_files())
+            if CONFIG in files and _is_adapter(files):  # The weights of a merged model may not be downloaded yet.
+                files = list(hub.list_file_sizes(name, commit))
             return _Location(directory, commit, _is_adapter(files), partial(self._open_hub_files, name, directory))
         open_files: Callable[[list[str]], WeightFiles]
         if name.startswith(S3_SCHEME):
