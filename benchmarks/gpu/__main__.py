@@ -123,7 +123,8 @@ def _describe_origin(gpu: str, *, is_tiny: bool) -> str:
         commit = benchmark_report.get_commit()
     return (
         f"Measured with `make bench NAME=gpu` on {datetime.now(UTC):%Y-%m-%d}, commit {commit}, on one {gpu},\n"
-        f"and {benchmark_report.describe_machine()}. [The method](#the-gpu-benchmark) explains the rows and columns."
+        f"and {benchmark_report.describe_machine()}.\n"
+        "[The method](../../benchmarks/gpu/README.md) explains the rows and columns."
     )
 
 

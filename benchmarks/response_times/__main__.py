@@ -69,16 +69,8 @@ On a virtual machine, the same command can vary by a third between runs.
 
 {table}
 
-These commands are left out:
-
-| commands | why |
-| --- | --- |
-| `finetune`, `chat`, `selftest` | The model and the training take their time. |
-| `resume`, `restart`, `chaos`, `diagnostics`, `avoid-node` | They need or cause a fault or a restart. \
-The [fault matrix](failures.md) times recoveries. |
-| `checkpoints save`, `verify`, `export`, `fork` | They wait for a pod that moves a whole checkpoint. |
-| `checkpoints prune`, `unpin` | They read what `checkpoints list` and `pin` read. |
-| Those of `deepseekjob` | They are the same code without a cluster. `make bench NAME=local-overhead` times its `run`. |
+The table leaves out commands whose time is that of a model, a restart or the transfer of a checkpoint.
+The [fault matrix](failures.md) times recoveries, and `make bench NAME=local-overhead` times `deepseekjob run`.
 """
 
 
