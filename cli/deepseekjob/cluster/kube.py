@@ -41,10 +41,12 @@ from ciuic_api.status.job import flatten_fields
 from deepseekjob.errors import ApiRejectedError, ApiUnreachableError, ClientError, NotFoundError
 from deepseekjob.notices import report_warning
 
+from .field_managers import FIELD_MANAGER, take_over_fields, update_last_applied
 from .job_summary import get_annotations
 
 Json = dict[str, Any]
-FIELD_MANAGER = "kubectl-deepseek"
+RESUME_MANAGER = f"{FIELD_MANAGER}-resume"
+TAKE_OVER_ATTEMPTS = 5
 CALL_SECONDS = 10.0
 EXEC_TIMEOUT_SECONDS = 60.0
 """The overall timeout for running a command in the pods of a job."""
@@ -254,13 +256,21 @@ class Cluster:
         return False
 
     def apply(self, document: Json, force: bool = False) -> tuple[bool, tuple[str, ...]]:
-        """Apply an object with server-side apply. Returns whether it was created, and the server's warnings."""
+        """Apply an object with server-side apply, which removes what only an earlier file has set.
+
+        Returns whether it was created, and the server's warnings.
+        """
         root, plural = PATHS[document["apiVersion"], document["kind"]]
         name = urllib.parse.quote(document["metadata"]["name"])
         path = f"{root}/namespaces/{self.namespace}/{plural}/{name}"
         query = {"fieldManager": FIELD_MANAGER, "fieldValidation": "Strict", "force": str(force).lower()}
+        existing = None
+        with suppress(NotFoundError, ApiRejectedError):  # A user may be allowed to write a Secret, but not to read it.
+            existing = self.get_object(path)
+        if existing is not None:
+            document = update_last_applied(self._take_over(path, existing, document), existing)
         if plural == PLURAL:
-            document = self._add_owner(document, path)
+            document = self._add_owner(document, existing)
         try:
             response = self._call("PATCH", path, document, query=query, content_type="application/apply-patch+yaml")
         except NotFoundError as error:
@@ -273,6 +283,35 @@ class Cluster:
         response.drain_conn()
         # A warning header is `299 - "text"`.
         return response.status == 201, tuple(warning.split('"', 1)[-1].rstrip('"') for warning in warnings)
+
+    def _take_over(self, path: str, existing: Json, document: Json) -> Json:
+        """Become the manager of what kubectl has set from a file, and return the document to apply then."""
+        for _ in range(TAKE_OVER_ATTEMPTS):
+            if (entries := take_over_fields(existing)) is None:
+                return document
+            version = existing["metadata"]["resourceVersion"]
+            patch = {"metadata": {"managedFields": entries, "resourceVersion": version}}
+            try:
+                changed = self._decode(self._call("PATCH", path, patch, content_type="application/merge-patch+json"))
+            except ApiRejectedError as error:
+                if error.code != 409:
+                    raise
+                existing = self.get_object(path)  # The operator may have written the status in the meantime.
+                continue
+            metadata = document["metadata"]
+            if metadata.get("resourceVersion") == version:  # Our patch must not outdate a file from `kubectl get`.
+                metadata = metadata | {"resourceVersion": changed["metadata"]["resourceVersion"]}
+            return document | {"metadata": metadata}
+        raise ClientError(f"another client keeps changing {document['metadata']['name']}; run the command again")
+
+    def keep_run(self, job: Json) -> None:
+        """Give an applied job's `spec.checkpoint.run` a second manager, so that a file without it keeps it."""
+        name = job["metadata"]["name"]
+        spec = {"checkpoint": {"run": job["spec"]["checkpoint"]["run"]}}
+        body = {"apiVersion": job["apiVersion"], "kind": KIND, "metadata": {"name": name}, "spec": spec}
+        path = f"{JOBS}/namespaces/{self.namespace}/{PLURAL}/{name}"
+        query = {"fieldManager": RESUME_MANAGER}
+        self._call("PATCH", path, body, query=query, content_type="application/apply-patch+yaml").drain_conn()
 
     def create_job(self, job: Json) -> None:
         """Create a job. Raises ApiRejectedError with code 409 if its name is taken."""
@@ -381,20 +420,16 @@ class Cluster:
         else:
             self._call("DELETE", path).drain_conn()
 
-    def _add_owner(self, job: Json, existing_path: str | None = None) -> Json:
+    def _add_owner(self, job: Json, existing: Json | None = None) -> Json:
         """Return the job with the annotation that names its owner, unless it has one or the owner is unknown."""
         annotations = get_annotations(job)
-        if ANNOTATION_OWNER not in annotations and (owner := self._find_owner(existing_path)):
+        if ANNOTATION_OWNER not in annotations and (owner := self._find_owner(existing)):
             return job | {"metadata": job["metadata"] | {"annotations": annotations | {ANNOTATION_OWNER: owner}}}
         return job
 
-    def _find_owner(self, existing_path: str | None) -> str | None:
-        """Return the owner of the job at `existing_path`, which server-side apply would otherwise remove, or else the
-        user."""
-        if existing_path is not None:
-            with suppress(NotFoundError, ApiRejectedError):
-                return get_annotations(self.get_object(existing_path)).get(ANNOTATION_OWNER)
-        return self.find_user_name()
+    def _find_owner(self, existing: Json | None) -> str | None:
+        """Return the owner of an existing job, which server-side apply would otherwise remove, or else the user."""
+        return self.find_user_name() if existing is None else get_annotations(existing).get(ANNOTATION_OWNER)
 
     def find_user_name(self) -> str | None:
         """Return the name under which the API server knows the user, or None if it does not say."""

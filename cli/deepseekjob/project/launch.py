@@ -292,3 +292,5 @@ def _apply_job(plan: JobPlan) -> None:
                 upload_datasets(store, location, plan.datasets)
     with provide_secret(cluster, plan.name, plan.secret):
         apply_document(cluster, plan.job, force=plan.force_conflicts)
+    if plan.continuation is not None:
+        cluster.keep_run(plan.job)
