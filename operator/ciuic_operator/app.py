@@ -153,7 +153,9 @@ class Components:
             is_owned=lambda pod: self._jobs.has_job(pod.namespace, pod.owner),
             merge=lambda before, record: replace_start_time(before, record, self._now()),
         )
-        self._nodes = ObjectCache({"name": lambda record: record.node.name}, self._on_node_changed)
+        self._nodes = ObjectCache(
+            {"name": lambda record: record.node.name, "hostname": lambda record: record.hostname}, self._on_node_changed
+        )
         self._ascend_devices = ObjectCache({"node": lambda record: record.node}, self._on_ascend_devices_changed)
         self._node_health = NodeHealth(
             self._nodes, self._ascend_devices, config.node_signals, config.max_flagged_percent
@@ -223,6 +225,7 @@ class Components:
             render=lambda job, slot, incarnation: build_rank_pod(job, slot, incarnation, self._platform),
             wake=lambda uid: self.reconciler.wake(uid),
             now=system_time,
+            find_nodes=lambda hostname: [record.node.name for record in self._nodes.by_index("hostname", hostname)],
             has_job=self._jobs.has_job,
         )
         self._observer = Observer(

@@ -108,7 +108,8 @@ class Group:
     eviction: Eviction | None = None
     finished: bool = False
     assigned_nodes: frozenset[str] = frozenset()
-    """The nodes that topology-aware scheduling has chosen."""
+    """The nodes that topology-aware scheduling has chosen. An adapter reads their hostname labels, which the operator
+    replaces with their names."""
     status: Json = field(default_factory=dict, compare=False, repr=False)
     """The object's status, which only its adapter reads."""
 
@@ -119,6 +120,8 @@ class GroupOperation(enum.Enum):
     RESIZE = enum.auto()
     """Set the group's size to the job's current number of nodes."""
     SET_PRIORITY = enum.auto()
+    REMOVE_GATES = enum.auto()
+    """Remove the admission gates that the job no longer has."""
     SET_READY = enum.auto()
     SET_NOT_READY = enum.auto()
     RELEASE = enum.auto()
@@ -221,6 +224,10 @@ class Scheduler(ABC, Generic[GroupType]):
     def read_group(self, body: Json, **identity: Any) -> GroupType:
         """Decode a group. `identity` has the fields that all kinds of groups store in the same way."""
 
+    async def complete_group(self, group: GroupType, list_objects: ListObjects) -> GroupType:
+        """Return a group with the facts from other objects that `plan_update` needs."""
+        return group
+
     def is_outdated(self, request: Request, group: GroupType) -> bool:
         """Return whether a group must be replaced although its fixed settings are unchanged."""
         return False
@@ -251,7 +258,7 @@ class Scheduler(ABC, Generic[GroupType]):
 
     @abstractmethod
     async def build_patch(self, context: Context, group: GroupType, operation: GroupOperation) -> Json:
-        """Build a merge patch of either the `spec` or the `status` for an operation other than CREATE and DELETE."""
+        """Build a merge patch of the `metadata`, `spec` or `status` for an operation other than CREATE and DELETE."""
 
     @abstractmethod
     async def build_membership(self, context: Context, group: GroupType, quota_index: int | None) -> Json:

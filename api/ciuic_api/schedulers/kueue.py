@@ -1,13 +1,13 @@
 """The adapter for Kueue. A job with a queue label gets one Workload, which covers its rank pods and spares.
 
-Kueue has no controller for DeepSeekJobs, so this module does what Kueue 0.17 does for the job types that it supports
-itself: it applies the assigned flavors to pods, reports readiness, and gives back the quota. See
-docs/design/placement.md.
+Kueue has no controller for DeepSeekJobs, so this module does what Kueue does for the job types that it supports
+itself: it chooses the priority, passes on admission gates, applies the assigned flavors to pods, reports readiness, and
+gives back the quota. See docs/design/placement.md.
 """
 
 import enum
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -21,6 +21,7 @@ from .adapter import (
     Group,
     GroupOperation,
     Json,
+    ListObjects,
     Request,
     Scheduler,
     SchedulerError,
@@ -36,6 +37,10 @@ PREFIX = f"{DOMAIN}/"
 LABEL_QUEUE = f"{PREFIX}queue-name"
 LABEL_PRIORITY_CLASS = f"{PREFIX}priority-class"
 LABEL_MAX_SECONDS = f"{PREFIX}max-exec-time-seconds"
+DEFAULT_PRIORITY_CLASS = "default"
+"""If this WorkloadPriorityClass exists, a job without the label gets it, even if its pods have a PriorityClass."""
+ANNOTATION_GATES = f"{PREFIX}admission-gated-by"
+"""Lists the controllers that keep a job from being admitted. Each removes its name when it is done."""
 PROVISIONING_PREFIX = f"provreq.{PREFIX}"
 """Job annotations with this prefix are the parameters of Kueue's ProvisioningRequests."""
 TOPOLOGY_ANNOTATIONS = {mode: f"{PREFIX}podset-{mode.lower()}-topology" for mode in TopologyMode}
@@ -81,6 +86,9 @@ class Workload(Group):
     readiness: Readiness = Readiness.WAIT_FOR_START
     priority_class: str | None = None
     """The name of the WorkloadPriorityClass, or None if the priority has another source."""
+    default_class: str | None = None
+    """The WorkloadPriorityClass that it should have if its job names none."""
+    gates: tuple[str, ...] = ()
     avoid_nodes: tuple[str, ...] = ()
     """The nodes that the user had excluded when the Workload was created."""
 
@@ -92,7 +100,7 @@ class Kueue(Scheduler[Workload]):
     installation = "install Kueue 0.17 or later"
     listed_resources = (RESOURCE_FLAVORS, WORKLOAD_PRIORITY_CLASSES, PRIORITY_CLASSES)
     label_domains = (DOMAIN,)
-    annotation_prefixes = (PROVISIONING_PREFIX,)
+    annotation_prefixes = (PROVISIONING_PREFIX, ANNOTATION_GATES)
     brief_gates = (TOPOLOGY_GATE,)
     places_pods = False
     has_quota = True
@@ -147,7 +155,9 @@ class Kueue(Scheduler[Workload]):
         spec = body["spec"]
         status = body.get("status") or {}
         assignment = _get_assignment(status)
+        annotations = body["metadata"].get("annotations", {})
         priority = spec.get("priorityClassRef", {})
+        priority_class = priority["name"] if priority.get("kind") == "WorkloadPriorityClass" else None
         ready = find_condition(status, "PodsReady") or find_condition(status, "PodsReady", "False")
         eviction = None
         if evicted := find_condition(status, "Evicted"):
@@ -162,11 +172,18 @@ class Kueue(Scheduler[Workload]):
             finished=bool(find_condition(status, "Finished")),
             status=status,
             readiness=next((known for known in Readiness if known == ready.get("reason")), Readiness.WAIT_FOR_START),
-            priority_class=priority["name"] if priority.get("kind") == "WorkloadPriorityClass" else None,
+            priority_class=priority_class,
+            default_class=priority_class if priority_class == DEFAULT_PRIORITY_CLASS else None,
+            gates=_parse_gates(annotations),
             assigned_nodes=frozenset(_list_assigned_nodes(assignment.get("topologyAssignment", {}))),
-            avoid_nodes=names.parse_node_names(body["metadata"].get("annotations", {}).get(names.ANNOTATION_AVOID, "")),
+            avoid_nodes=names.parse_node_names(annotations.get(names.ANNOTATION_AVOID, "")),
             **identity,
         )
+
+    async def complete_group(self, group: Workload, list_objects: ListObjects) -> Workload:
+        if group.reserved or group.finished:  # Its priority no longer follows the cluster's default.
+            return group
+        return replace(group, default_class=await _find_default_class(list_objects))
 
     def is_outdated(self, request: Request, group: Workload) -> bool:
         # Kueue pins pods to their assigned nodes, so a pod can leave a node only through a new admission.
@@ -178,15 +195,19 @@ class Kueue(Scheduler[Workload]):
     ) -> GroupOperation | None:
         # These changes are worth the Workload's place in the queue, but not its admission.
         has_other_request = (group.size, group.avoid_nodes) != (count_pods(request), request.avoid_nodes)
-        if is_idle and not group.reserved and has_other_request:
+        gates = {*_parse_gates(request.annotations)}
+        has_new_gate = not gates.issubset(group.gates)  # Kueue accepts a gate only in a new Workload.
+        if is_idle and not group.reserved and (has_other_request or has_new_gate):
             return GroupOperation.DELETE
         if group.admitted and is_ready is not None and is_ready != group.readiness.is_ready:
             return GroupOperation.SET_READY if is_ready else GroupOperation.SET_NOT_READY
         # Kueue lets a Workload with quota change its priority class, but not get its first one or lose it.
-        priority_class = _get_priority_class(request)
-        can_set_priority = not group.reserved or (group.priority_class and priority_class)
-        if group.priority_class != priority_class and can_set_priority:
+        named_class = _get_priority_class(request)
+        can_set_priority = not group.reserved or (group.priority_class and named_class)
+        if group.priority_class != (named_class or group.default_class) and can_set_priority:
             return GroupOperation.SET_PRIORITY
+        if not gates.issuperset(group.gates):  # This comes last, so that it is admitted with the right priority.
+            return GroupOperation.REMOVE_GATES
         return None
 
     def list_unapplied_settings(self, request: Request, group: Workload) -> list[str]:
@@ -194,8 +215,12 @@ class Kueue(Scheduler[Workload]):
         if group.size < count_pods(request):
             admitted = format_count(group.size - request.max_nodes, "spare")
             messages.append(f"watchdog.spares is {request.spares}, but Kueue admitted {admitted}.")
-        if (group.priority_class is None) != (_get_priority_class(request) is None):
+        if not group.reserved:
+            return messages
+        if (group.priority_class is None) != ((_get_priority_class(request) or group.default_class) is None):
             messages.append(f"The label {LABEL_PRIORITY_CLASS} was added or removed after the admission.")
+        if not {*_parse_gates(request.annotations)}.issubset(group.gates):
+            messages.append(f"The annotation {ANNOTATION_GATES} got a new gate after the admission.")
         return messages
 
     def explain_gates(self, gates: set[str]) -> str | None:
@@ -226,12 +251,17 @@ class Kueue(Scheduler[Workload]):
         if max_seconds := request.labels.get(LABEL_MAX_SECONDS):
             spec["maximumExecutionTimeSeconds"] = int(max_seconds)
         annotations = {**_get_provisioning_parameters(request), names.ANNOTATION_AVOID: ",".join(request.avoid_nodes)}
+        if gates := _parse_gates(request.annotations):
+            annotations[ANNOTATION_GATES] = ",".join(gates)
         return {"metadata": {"labels": {f"{PREFIX}job-uid": context.job_uid}, "annotations": annotations}, "spec": spec}
 
     async def build_patch(self, context: Context, group: Workload, operation: GroupOperation) -> Json:
         match operation:
             case GroupOperation.SET_PRIORITY:
                 return {"spec": {"priorityClassRef": None, **await _resolve_priority(context)}}
+            case GroupOperation.REMOVE_GATES:
+                kept = [gate for gate in _parse_gates(context.request.annotations) if gate in group.gates]
+                return {"metadata": {"annotations": {ANNOTATION_GATES: ",".join(kept) or None}}}
             case GroupOperation.SET_READY | GroupOperation.SET_NOT_READY:
                 ready = _describe_readiness(group.readiness.advance(operation is GroupOperation.SET_READY))
                 return {"status": _set_conditions(group.status, context.now, PodsReady=ready)}
@@ -278,6 +308,12 @@ def _get_priority_class(request: Request) -> str | None:
     return request.labels.get(LABEL_PRIORITY_CLASS) or None
 
 
+def _parse_gates(annotations: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the names of the gates. Kueue checks them when the Workload is created."""
+    text = annotations.get(ANNOTATION_GATES, "").strip()
+    return tuple(gate.strip() for gate in text.split(",")) if text else ()
+
+
 def _get_provisioning_parameters(request: Request) -> dict[str, str]:
     return {key: value for key, value in request.annotations.items() if key.startswith(PROVISIONING_PREFIX)}
 
@@ -307,9 +343,15 @@ def _list_assigned_nodes(topology: Json) -> Iterator[str]:
         yield from (f"{hosts.get('prefix', '')}{root}{hosts.get('suffix', '')}" for root in hosts["roots"])
 
 
+async def _find_default_class(list_objects: ListObjects) -> str | None:
+    existing = {item["metadata"]["name"] for item in await list_objects(WORKLOAD_PRIORITY_CLASSES)}
+    return DEFAULT_PRIORITY_CLASS if DEFAULT_PRIORITY_CLASS in existing else None
+
+
 async def _resolve_priority(context: Context) -> Json:
-    """Return a Workload's priority fields from the job's label, its pods' class or the cluster's default class."""
-    name = _get_priority_class(context.request)
+    """Return a Workload's priority fields from the job's label, Kueue's default class, the pods' class or the
+    cluster's default class."""
+    name = _get_priority_class(context.request) or await _find_default_class(context.list_objects)
     source = f"the label {LABEL_PRIORITY_CLASS}"
     resource = WORKLOAD_PRIORITY_CLASSES
     kind = "WorkloadPriorityClass"

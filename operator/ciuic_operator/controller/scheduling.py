@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 RETRY_SECONDS = 5.0
 """A missing API and a failed change are retried at this interval."""
 LIST_CACHE_SECONDS = 5.0
-"""The objects that an adapter lists for a new pod are kept this long, so that one request serves many pods."""
+"""The objects that an adapter lists for a new pod or a waiting group are kept this long, so one request serves many."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -147,6 +147,8 @@ class GroupController:
     render: Callable[[Job, int, int], PodBody]
     wake: Callable[[str], None]
     now: Callable[[], datetime]
+    find_nodes: Callable[[str], list[str]]
+    """Returns the names of the nodes with a hostname label."""
     has_job: Callable[[str, str], bool] = lambda namespace, uid: True
     clock: Callable[[], float] = time.monotonic
 
@@ -165,10 +167,16 @@ class GroupController:
             await cache.wait_until_listed()
             record = None if cache.error else cache.find(job)
             write_error, _ = self._write_errors.get((job.uid, scheduler), (None, 0.0))
-            states[scheduler] = SchedulerState(
-                group=record.group if record else None, api_error=cache.error, write_error=write_error
-            )
+            group = await self._complete_group(scheduler, record.group) if record else None
+            states[scheduler] = SchedulerState(group=group, api_error=cache.error, write_error=write_error)
         return states
+
+    async def _complete_group(self, scheduler: AnyScheduler, group: Group) -> Group:
+        """Return a group with the facts that come from other objects."""
+        with contextlib.suppress(KubeError):  # The group then stays as it is until a later pass.
+            group = await scheduler.complete_group(group, self._list_cached)
+        nodes = (name for hostname in group.assigned_nodes for name in self.find_nodes(hostname) or [hostname])
+        return replace(group, assigned_nodes=frozenset(nodes))
 
     def _get_cache(self, job: Job, scheduler: AnyScheduler) -> GroupCache:
         """Return the cache that holds a job's group, starting its watch if necessary."""

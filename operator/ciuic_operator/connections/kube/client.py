@@ -375,9 +375,9 @@ class Kube:
     async def patch_group(
         self, resource: Resource, namespace: str, name: str, version: int, patch: JsonObject
     ) -> bytes:
-        """Merge a patch of either the spec or the status. Raises Conflict if the resourceVersion has changed."""
+        """Merge a patch of either the status or other fields. Raises Conflict if the resourceVersion has changed."""
         path = resource.path(namespace, name, "status" if "status" in patch else None)
-        body = {"metadata": {"resourceVersion": str(version)}, **patch}
+        body = patch | {"metadata": patch.get("metadata", {}) | {"resourceVersion": str(version)}}
         return await self._write("PATCH", path, body, content_type="application/merge-patch+json")
 
     async def delete_group(self, resource: Resource, namespace: str, name: str, uid: str) -> None:

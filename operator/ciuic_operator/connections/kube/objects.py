@@ -12,6 +12,7 @@ import msgspec
 
 from ciuic_api import names
 from ciuic_api.schedulers import BRIEF_GATES
+from ciuic_api.schedulers.kueue import HOSTNAME_LABEL
 from ciuic_api.secret_formats import find_secrets, mask
 from ciuic_operator.model.node_signals import NO_SIGNALS, Signal, SignalTable, Source, sort_signals
 from ciuic_operator.model.world import Job, Node, Pod
@@ -218,6 +219,8 @@ class NodeRecord:
     version: int
     node: Node
     namespace: str = ""
+    hostname: str = ""
+    """The value of the node's hostname label, which need not be its name."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -371,6 +374,7 @@ def parse_node(raw: bytes | msgspec.Raw, table: SignalTable = NO_SIGNALS) -> Nod
     return NodeRecord(
         uid=meta.uid,
         version=int(meta.resource_version),
+        hostname=meta.labels.get(HOSTNAME_LABEL, ""),
         node=Node(
             name=meta.name,
             ready=ready,

@@ -10,9 +10,13 @@ from ciuic_api.names import SPARE
 from ciuic_api.schedulers import SCHEDULERS, find_scheduling_errors
 from ciuic_api.schedulers.adapter import AnyScheduler, GroupOperation, SchedulerError
 from ciuic_api.schedulers.kueue import (
+    ANNOTATION_GATES,
     KUEUE,
     LABEL_MAX_SECONDS,
+    LABEL_PRIORITY_CLASS,
     LABEL_QUEUE,
+    PRIORITY_CLASSES,
+    WORKLOAD_PRIORITY_CLASSES,
     Workload,
 )
 from ciuic_api.schedulers.volcano import VOLCANO
@@ -20,7 +24,15 @@ from ciuic_api.spec.pod.merge import merge_template
 from ciuic_operator.model.world import Job
 from ciuic_operator.planner.placement.quota import covers_new_pods
 from ciuic_operator.pods.builder import build_rank_pod
-from tests.unit.operator.scheduled_jobs import PLATFORM, RACK, TOLERATION, admit, make_context, make_job
+from tests.unit.operator.scheduled_jobs import (
+    CLUSTER_OBJECTS,
+    PLATFORM,
+    RACK,
+    TOLERATION,
+    admit,
+    make_context,
+    make_job,
+)
 
 ANNOTATED = {"metadata": {"annotations": {"kueue.x-k8s.io/podset-preferred-topology": "example.com/rack"}}}
 
@@ -60,6 +72,86 @@ async def test_workload_has_the_spares_and_the_topology_but_no_environment() -> 
     (pod_set,) = workload["spec"]["podSets"]
     assert (pod_set["count"], pod_set["topologyRequest"]["preferred"]) == (3, "example.com/rack")
     assert "hunter2" not in json.dumps(workload)
+
+
+def set_classes(monkeypatch: pytest.MonkeyPatch, **values: int) -> None:
+    classes = [{"metadata": {"name": name}, "value": value} for name, value in values.items()]
+    monkeypatch.setitem(CLUSTER_OBJECTS, WORKLOAD_PRIORITY_CLASSES, classes)
+    monkeypatch.setitem(CLUSTER_OBJECTS, PRIORITY_CLASSES, [{"metadata": {"name": "pods"}, "value": 7}])
+
+
+def make_queued_job(priority_class: str = "", gates: str = "", **spec: Any) -> Job:
+    labels = {LABEL_QUEUE: "team", LABEL_PRIORITY_CLASS: priority_class}
+    return replace(make_job(**spec), labels=labels, scheduler_annotations={ANNOTATION_GATES: gates})
+
+
+async def plan_update(job: Job, workload: Workload) -> GroupOperation | None:
+    workload = await KUEUE.complete_group(workload, make_context(job, KUEUE).list_objects)
+    return KUEUE.plan_update(job.scheduler_request, workload, is_idle=not workload.reserved, is_ready=None)
+
+
+@pytest.mark.parametrize(
+    ("classes", "label", "pod_class", "priority"),
+    [
+        ({"default": 100, "high": 900}, "", "", 100),
+        ({"default": 100, "high": 900}, "", "pods", 100),
+        ({"default": 100, "high": 900}, "high", "pods", 900),
+        ({"high": 900}, "", "pods", 7),
+        ({"high": 900}, "", "", 0),
+    ],
+)
+async def test_priority_is_chosen_as_for_the_jobs_of_kueue_and_then_stays(
+    monkeypatch: pytest.MonkeyPatch, classes: dict[str, int], label: str, pod_class: str, priority: int
+) -> None:
+    set_classes(monkeypatch, **classes)
+    job = make_queued_job(label, podTemplate={"spec": {"priorityClassName": pod_class}})
+    assert (await KUEUE.build_group(make_context(job, KUEUE)))["spec"]["priority"] == priority
+    for reserved in (False, True):
+        workload = replace(await admit(job), reserved=reserved)
+        assert await plan_update(job, workload) is None
+        assert KUEUE.list_unapplied_settings(job.scheduler_request, workload) == []
+
+
+@pytest.mark.parametrize(
+    ("before", "label", "after", "priority"),
+    [({}, "", {"default": 100}, 100), ({"default": 100}, "", {}, 0), ({"high": 900}, "high", {"default": 100}, 100)],
+    ids=["default is created", "default is deleted", "label is removed"],
+)
+async def test_only_a_waiting_workload_follows_the_default_class(
+    monkeypatch: pytest.MonkeyPatch, before: dict[str, int], label: str, after: dict[str, int], priority: int
+) -> None:
+    set_classes(monkeypatch, **before)
+    waiting = await admit(make_queued_job(label))
+    set_classes(monkeypatch, **after)
+    job = make_queued_job()
+    assert await plan_update(job, waiting) is GroupOperation.SET_PRIORITY
+    patch = await KUEUE.build_patch(make_context(job, KUEUE), waiting, GroupOperation.SET_PRIORITY)
+    assert patch["spec"]["priority"] == priority
+    admitted = replace(waiting, reserved=True)
+    assert await plan_update(job, admitted) is None
+    assert bool(KUEUE.list_unapplied_settings(job.scheduler_request, admitted)) == bool(label)
+
+
+@pytest.mark.parametrize(
+    ("gates", "kept"), [("x.io/data", "x.io/data"), ("", None), ("x.io/data,x.io/new", "x.io/data")]
+)
+async def test_gates_that_leave_the_job_leave_its_workload(gates: str, kept: str | None) -> None:
+    workload = await admit(make_queued_job(gates="x.io/budget, x.io/data"))
+    assert await plan_update(make_queued_job(gates="x.io/data,x.io/budget"), workload) is None
+    job = make_queued_job(gates=gates)
+    assert await plan_update(job, replace(workload, reserved="new" in gates)) is GroupOperation.REMOVE_GATES
+    patch = await KUEUE.build_patch(make_context(job, KUEUE), workload, GroupOperation.REMOVE_GATES)
+    assert patch == {"metadata": {"annotations": {ANNOTATION_GATES: kept}}}
+
+
+async def test_new_gate_replaces_only_a_waiting_workload() -> None:
+    waiting = await admit(make_queued_job())
+    job = make_queued_job(gates="x.io/budget")
+    assert await plan_update(job, waiting) is GroupOperation.DELETE
+    admitted = replace(waiting, reserved=True)
+    assert await plan_update(job, admitted) is None
+    (message,) = KUEUE.list_unapplied_settings(job.scheduler_request, admitted)
+    assert ANNOTATION_GATES in message
 
 
 async def test_pod_gets_the_updates_of_flavors_and_admission_checks() -> None:
