@@ -1,10 +1,12 @@
 """Turns the bytes of a user's file into text. Windows and spreadsheets save it in the encoding of their region.
 
-chardet judges the text of a sample that is not ASCII, and the whole file is then decoded with that encoding.
+chardet judges the text of a sample that is not ASCII, and the whole file is then decoded with that encoding. Encodings
+with one byte for each character fit almost any bytes, so they are used only if the user names one.
 """
 
 import codecs
 import io
+import itertools
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,8 +16,6 @@ from typing import IO, Any, NamedTuple
 class Encoding(NamedTuple):
     name: str
     codec: str
-    is_only_for_tables: bool = False
-    """UTF-8 with a damaged byte can pass for such an encoding. That is accepted for tables, which Excel saves in it."""
 
 
 UTF_8 = Encoding("UTF-8", "utf-8")
@@ -26,13 +26,15 @@ ENCODINGS = {
     "big5hkscs": Encoding("Big5", "cp950"),  # Windows has other punctuation than the variant of Hong Kong.
     "cp932": Encoding("Shift-JIS", "cp932"),
     "cp949": Encoding("Korean (CP949)", "cp949"),
-    "cp1252": Encoding("Windows-1252", "cp1252", is_only_for_tables=True),
-    "cp1251": Encoding("Windows-1251", "cp1251", is_only_for_tables=True),
 }
-"""The candidates by their names in chardet. Every file has all of them, or "Größe" would have to be Chinese."""
+"""The encodings that are detected, by their names in chardet."""
+_CANDIDATES = (*ENCODINGS, "cp1252", "cp1251")
+"""A match of the last two means a refusal. Without them, "Größe" would have to be Chinese."""
+ENCODING_EXAMPLES = "cp1250 for Polish, cp1251 for Russian or cp1252 for German"
 SAMPLE_BYTES = 64 * 1024
 MAX_EXCERPTS = 20
 """More add no certainty, and a damaged byte in one of them would rule out the file's real encoding."""
+MAX_COUNTED_WORDS = 1000
 SHOWN_CHARACTERS = 40
 """A note shows this much of a line before and after its first character that is not ASCII."""
 BYTE_ORDER_MARK = "\ufeff"
@@ -41,6 +43,7 @@ _DOUBLE_BYTE = re.compile(rb"[\x80-\xff]{2}")
 _NON_ASCII_WORD = re.compile(rb"(?<![0-9@-\xff])[0-9@-\x7f]*+[\x80-\xff][0-9@-\xff]*")
 """It ends only at a byte that cannot be part of a longer character in any of the encodings."""
 _NON_ASCII = re.compile(r"[^\0-\x7f]")
+_NUL_OR_ESCAPE = re.compile(rb"[\0\x1b]")
 _DAMAGE = "\udcff"
 """This stands for bad bytes. A strict decoder fails for a whole buffer, and could not name the line."""
 _MARK_DAMAGE = "ciuic.mark_damage"
@@ -54,6 +57,15 @@ class DecodingError(ValueError):
     """A file has bytes that are not text. The message names the file, the line and the remedy."""
 
 
+def find_encoding_error(codec: str) -> str | None:
+    """Check an encoding that the user has named. The error continues a sentence that starts with the setting."""
+    try:
+        "a".encode(codec).decode(codec, "replace")
+    except (LookupError, ValueError):
+        return f"is {codec!r}, which Python does not know as a text encoding; use a name such as {ENCODING_EXAMPLES}"
+    return None
+
+
 def read_sample(stream: IO[bytes]) -> bytes:
     """Read the start of a stream, up to the end of a line."""
     sample = stream.read(SAMPLE_BYTES) + stream.readline()
@@ -62,17 +74,33 @@ def read_sample(stream: IO[bytes]) -> bytes:
     return sample
 
 
-def detect_encoding(sample: bytes, *, is_table: bool = False) -> Encoding:
+def detect_encoding(sample: bytes) -> Encoding:
     """Return the encoding of a sample. If none fits, it is UTF-8, whose decoder finds the damaged line."""
     if sample.isascii():
         return UTF_8
     import chardet  # Most files are ASCII, and this import would slow down every command and agent.
 
     match = chardet.detect(
-        _extract_evidence(sample), include_encodings=ENCODINGS, compat_names=False, no_match_encoding=None
+        _extract_evidence(sample), include_encodings=_CANDIDATES, compat_names=False, no_match_encoding=None
     )
-    encoding = ENCODINGS.get(match["encoding"] or "", UTF_8)
-    return UTF_8 if encoding.is_only_for_tables and not is_table else encoding
+    return ENCODINGS.get(match["encoding"] or "", UTF_8)
+
+
+def _is_ascii_text(sample: bytes, codec: str) -> bool:
+    """Return whether a sample is only ASCII. ISO-2022 and UTF-16 can write other characters with the same bytes."""
+    if not sample.isascii():
+        return False
+    return not _NUL_OR_ESCAPE.search(sample) or sample.decode(codec, "replace") == sample.decode()
+
+
+def _choose_encoding(sample: bytes, codec: str) -> Encoding:
+    """Choose between UTF-8 and the user's encoding, for a sample that is not ASCII text.
+
+    The majority of its words decides. Otherwise one damaged byte would garble all other words of a file in UTF-8.
+    """
+    words = [word[0] for word in itertools.islice(_NON_ASCII_WORD.finditer(sample), MAX_COUNTED_WORDS)]
+    valid = sum(_DAMAGE not in word.decode(UTF_8.codec, _MARK_DAMAGE) for word in words)
+    return UTF_8 if words and 2 * valid >= len(words) else Encoding(codec, codec)
 
 
 def _extract_evidence(sample: bytes) -> bytes:
@@ -99,10 +127,10 @@ def _split_line(line: bytes) -> Iterator[bytes]:
         yield line
 
 
-def _describe_encoding(sample: bytes, encoding: Encoding) -> str:
+def _describe_encoding(sample: bytes, encoding: Encoding, first_line: int) -> str:
     """Name an encoding, and show the first line whose text depends on it."""
     text = sample.decode(encoding.codec, "replace").removeprefix(BYTE_ORDER_MARK)
-    for number, line in enumerate(io.StringIO(text, newline=None), 1):
+    for number, line in enumerate(io.StringIO(text, newline=None), first_line):
         if first := _NON_ASCII.search(line):
             shown = line[max(0, first.start() - SHOWN_CHARACTERS) : first.start() + SHOWN_CHARACTERS].strip()
             return f"{encoding.name}, so line {number} has {shown!r}; if that is wrong, save the file as UTF-8"
@@ -110,26 +138,57 @@ def _describe_encoding(sample: bytes, encoding: Encoding) -> str:
 
 
 def decode_lines(
-    stream: IO[bytes], name: str, on_note: OnNote, *, is_table: bool = False, is_strict: bool = True
+    stream: IO[bytes],
+    name: str,
+    on_note: OnNote,
+    *,
+    codec: str | None = None,
+    setting: str | None = None,
+    is_table: bool = False,
+    is_strict: bool = True,
 ) -> Iterator[str]:
     """Yield the lines of a file of any size, and report an encoding other than UTF-8.
 
-    The lines of a table keep their own ends. Raises DecodingError for a damaged byte, or replaces it if `is_strict` is
-    false.
+    `codec` is the user's encoding for a file that is not UTF-8 and has no byte order mark, and `setting` says where to
+    name it. The lines of a table keep their own ends. Raises DecodingError for a damaged byte, or replaces it if
+    `is_strict` is false.
     """
+    newline = "" if is_table else None
+    first_line = 1
     sample = read_sample(stream)
-    encoding = detect_encoding(sample, is_table=is_table)
+    if _ENCODED_MARK.match(sample):
+        codec = setting = None
+    if codec is None:
+        encoding = detect_encoding(sample)
+    else:
+        while _is_ascii_text(sample, codec):
+            if not sample:
+                return
+            ascii_lines = io.StringIO(sample.decode(), newline).readlines()
+            yield from ascii_lines
+            first_line += len(ascii_lines)
+            sample = read_sample(stream)
+        sample += read_sample(stream)  # The evidence may have begun only in the last line.
+        encoding = _choose_encoding(sample, codec)
+        if encoding == UTF_8:  # No other value would change that.
+            setting = None
     if encoding != UTF_8:
-        on_note(f"{name} is read as {_describe_encoding(sample, encoding)}")
+        on_note(f"{name} is read as {_describe_encoding(sample, encoding, first_line)}")
+    remedy = 'save the file as "CSV UTF-8"' if is_table else "save the file as UTF-8"
+    if setting is not None:
+        remedy += f", or name its encoding in {setting}, such as {ENCODING_EXAMPLES}"
     whole = io.BufferedReader(_RewoundStream(sample, stream))
-    lines = io.TextIOWrapper(whole, encoding.codec, _MARK_DAMAGE if is_strict else "replace", "" if is_table else None)
-    for number, line in enumerate(lines, 1):
-        if _DAMAGE in line:
-            raise DecodingError(
-                f"{name} line {number} is not {encoding.name} text (column {line.index(_DAMAGE) + 1}), so the file"
-                " is damaged or has another encoding; correct the line, or save the file as UTF-8"
-            )
-        yield line.removeprefix(BYTE_ORDER_MARK) if number == 1 else line
+    lines = io.TextIOWrapper(whole, encoding.codec, _MARK_DAMAGE if is_strict else "replace", newline)
+    try:
+        for number, line in enumerate(lines, first_line):
+            if _DAMAGE in line:
+                raise DecodingError(
+                    f"{name} line {number} is not {encoding.name} text (column {line.index(_DAMAGE) + 1}), so the file"
+                    f" is damaged or has another encoding; correct the line, or {remedy}"
+                )
+            yield line.removeprefix(BYTE_ORDER_MARK) if number == 1 else line
+    except UnicodeError as error:  # For example, "utf-16" demands a byte order mark.
+        raise DecodingError(f"{name} cannot be read as {encoding.name} ({error}); {remedy}") from error
 
 
 def read_text(file: Path, on_note: OnNote = lambda note: None, *, is_strict: bool = True) -> str:

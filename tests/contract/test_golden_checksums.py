@@ -29,6 +29,7 @@ CHECKSUMS = {
     "aefa2740/loop-files.tar.gz": "7a8b01d7c573adcd69c861bc1df23f620554f0a568b17dfcb38937d213867c60",
     "aefa2740/objects-lightning.tar.gz": "d380167ac58238826e15f18a8c83ff92a5298bd29066fda12636043279533bae",
     "aefa2740/objects-trainer.tar.gz": "15005977cbca92d69a10762bf1bf06afa73f0b1f032c2f77040a86eaa7553460",
+    "aefa2740/records.tar.gz": "6d1622b0f726f7be66c3cf094d91fe097c9a6fd4411630cf60a94c6b3b9bc2be",
     "aefa2740/seed.tar.gz": "fa11b9fa3775b5e13c1f1db29152422bfa0fc8be0d85ddab2c0b5e311afe7145",
     "aefa2740/trainer-files.tar.gz": "2a5ce2d1534bd53822def1c62beab1b0d99843712aa6ca35c94c110be9adf266",
 }

@@ -18,6 +18,7 @@ OUTPUTS = {
 COMMANDS = {
     "finetune": ("finetune", "model", "data.jsonl"),
     "adapter": ("finetune", "model", "count.jsonl", "--lr", "0.02"),
+    "records": ("finetune", "model", "data", "german.csv", "russian.csv", "--eval", "questions.csv", "--epochs", "8"),
     "job-file": ("run", "-f", "job.yaml"),
     "mixture": ("run", "-f", "job.yaml"),
     **{
@@ -78,6 +79,7 @@ RUNS = (
     GoldenRun("80e24e47", "finetune", "model-9d84ea", saved_step=3, last_step=150, last_loss=5.3358),
     GoldenRun("aefa2740", "objects-trainer", "objects-trainer", saved_step=10, last_step=20),
     GoldenRun("aefa2740", "objects-lightning", "objects-lightning", saved_step=10, last_step=20),
+    GoldenRun("aefa2740", "records", "model-5a7eb1", saved_step=3, last_step=72, last_loss=5.5114),
     GoldenRun("aefa2740", "seed", "seed", saved_step=10, last_step=20),
 )
 

@@ -7,6 +7,7 @@ from itertools import chain, islice
 from typing import Any
 
 from ciuic_api import GROUP
+from ciuic_api.decoding import find_encoding_error
 from ciuic_api.launchers import MPI_CAUSE, MPI_LAUNCHERS, MPI_REMEDY, find_launcher
 from ciuic_api.names import ANNOTATION_CHECKPOINT_PATH, LABEL_WATCHDOG
 from ciuic_api.schedulers import ANNOTATION_PREFIXES, LABEL_DOMAINS
@@ -142,6 +143,8 @@ def _find_training_errors(spec: JobSpec, training: Training) -> Iterator[str]:
         yield DATA_REQUIRED
     if not training.has_one_length():
         yield LENGTH_REQUIRED
+    if training.data.encoding is not None and (error := find_encoding_error(training.data.encoding)):
+        yield f"training.data.encoding {error}"
     if (size := training.expert_parallel) > 1:
         model = training.model
         if model.get_preset() and (experts := model.architecture().n_routed_experts) % size:

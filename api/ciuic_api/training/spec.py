@@ -147,6 +147,7 @@ RAW_DATA_FIELDS = (
     "on_invalid",
     "prompt_format",
     "held_out_every",
+    "encoding",
 )
 """The attributes of `Data` that determine how raw data is tokenized."""
 
@@ -198,6 +199,9 @@ class Data(Schema):
     chat_template: Annotated[str | None, Field(min_length=1, max_length=32768)] = None
     """A Jinja chat template for raw data. It replaces the template of the tokenizer."""
     columns: Columns | None = None
+    encoding: Annotated[str | None, Field(min_length=1, max_length=64)] = None
+    """The encoding of raw text files that are not UTF-8 and have no byte order mark, by a name that Python knows, such
+    as `cp1252`. If omitted, Chinese, Japanese and Korean encodings are detected, and other files are refused."""
     on_invalid: OnInvalid | None = None
     """The policy for a raw record that cannot be used. `Fail`, the default, stops the job at the first one. `Skip`
     leaves such records out, and the job reports how many there are."""

@@ -659,6 +659,13 @@ spec:
                             description: The column with the schemas of the tools.
                             minLength: 1
                             maxLength: 253
+                      encoding:
+                        type: string
+                        description: The encoding of raw text files that are not UTF-8 and have no byte order mark, by a name
+                          that Python knows, such as `cp1252`. If omitted, Chinese, Japanese and Korean encodings are detected,
+                          and other files are refused.
+                        minLength: 1
+                        maxLength: 64
                       onInvalid:
                         type: string
                         description: The policy for a raw record that cannot be used. `Fail`, the default, stops the job at
@@ -3014,7 +3021,8 @@ spec:
                     properties:
                       step:
                         type: integer
-                        description: The training step at which the checkpoint was written.
+                        description: The number of the checkpoint. It is the training step at which it was written, unless
+                          `scriptStep` is set.
                       attempt:
                         type: integer
                         description: The attempt that wrote the checkpoint.
@@ -3033,6 +3041,10 @@ spec:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
                         format: date-time
+                      scriptStep:
+                        type: integer
+                        description: The step that the script had reached, if it is lower than `step`. A script that starts
+                          over repeats its steps, but each of its checkpoints needs a higher number than the last.
                   lastCommitted:
                     type: object
                     description: The latest checkpoint in the store that the job can resume from. While it is set, the job
@@ -3041,7 +3053,8 @@ spec:
                     properties:
                       step:
                         type: integer
-                        description: The training step at which the checkpoint was written.
+                        description: The number of the checkpoint. It is the training step at which it was written, unless
+                          `scriptStep` is set.
                       attempt:
                         type: integer
                         description: The attempt that wrote the checkpoint.
@@ -3054,6 +3067,10 @@ spec:
                         type: string
                         description: When the operator first observed the checkpoint, in RFC 3339 format.
                         format: date-time
+                      scriptStep:
+                        type: integer
+                        description: The step that the script had reached, if it is lower than `step`. A script that starts
+                          over repeats its steps, but each of its checkpoints needs a higher number than the last.
               internal:
                 type: object
                 description: Opaque state of the operator. It can change in any release. `kubectl deepseek status` shows what
@@ -3244,6 +3261,15 @@ spec:
             || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
           message: 'training.data.heldOutEvery cannot be changed after the job has saved a checkpoint or completed; delete
             the job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
+            length and seed'
+          fieldPath: .spec
+        - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.encoding)) == (has(oldSelf.spec.training)
+            && has(oldSelf.spec.training.data) && has(oldSelf.spec.training.data.encoding)) && (!(has(self.spec.training)
+            && has(self.spec.training.data) && has(self.spec.training.data.encoding)) || self.spec.training.data.encoding
+            == oldSelf.spec.training.data.encoding)) || oldSelf.?status.?state.orValue('') != 'Complete' && (!oldSelf.?status.?checkpoints.?lastCheckpoint.hasValue()
+            && !oldSelf.?status.?checkpoints.?lastCommitted.hasValue() || oldSelf.?status.?internal.?hasEarlyEdit.orValue(false))
+          message: 'training.data.encoding cannot be changed after the job has saved a checkpoint or completed; delete the
+            job and apply it again with another checkpoint.run: existing checkpoints require the same model, data, sequence
             length and seed'
           fieldPath: .spec
         - rule: ((has(self.spec.training) && has(self.spec.training.data) && has(self.spec.training.data.subset)) == (has(oldSelf.spec.training)

@@ -63,6 +63,9 @@ def fine_tune(
         str | None,
         typer.Option(metavar="PURPOSE=COLUMN,...", help="Columns of the records, such as prompt=Q,response=A."),
     ] = None,
+    encoding: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Encoding of the data files that are not UTF-8, such as cp1252.")
+    ] = None,
     evaluation: Annotated[
         str | None, typer.Option("--eval", metavar="FILE", help="Records to evaluate on. They are never trained on.")
     ] = None,
@@ -105,6 +108,7 @@ def fine_tune(
     options = {
         "lora.quantize": qlora or None,
         "data.columns": parse_columns(columns) if columns is not None else None,
+        "data.encoding": encoding,
         "epochs": int(epochs) if epochs is not None and epochs.is_integer() else epochs,
         "learningRate.peak": learning_rate,
         "sequenceLength": sequence_length,

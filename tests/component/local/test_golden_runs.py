@@ -54,7 +54,7 @@ def continue_run(run: GoldenRun, project: Path, env: Mapping[str, str] | None = 
     return log.read_text().removeprefix(old_log)
 
 
-@pytest.mark.parametrize("run", select_runs("finetune", "job-file", "mixture"), ids=str)
+@pytest.mark.parametrize("run", select_runs("finetune", "job-file", "mixture", "records"), ids=str)
 def test_fine_tune_ends_as_it_would_have_without_the_upgrade(run: GoldenRun, tmp_path: Path) -> None:
     project = run.unpack(tmp_path)
     log = continue_run(run, project)
@@ -62,6 +62,8 @@ def test_fine_tune_ends_as_it_would_have_without_the_upgrade(run: GoldenRun, tmp
     assert list(losses) == list(range(run.saved_step + 1, run.last_step + 1))
     assert losses[run.last_step] == pytest.approx(run.last_loss, abs=0.001)  # Another mixture changes it by 0.007.
     assert run.kind != "finetune" or run.overlong_counts in log
+    assert run.kind != "records" or f"also trained on {project}/data/testA.json, because" in log
+    assert "data: tokenizing" not in log
     assert (project / "deepseekjob-runs/local" / run.name / "export/adapter_config.json").is_file()
 
 

@@ -247,6 +247,18 @@ def test_preview_shows_the_samples_and_holds_out_whole_conversations(
     assert summary.count("in 2 records") == 2
 
 
+def test_keys_of_messages_that_the_template_does_not_use_are_named(tmp_path: Path) -> None:
+    template = get_template("qwen2").replace("{{ m.role }}", "{{ m.role }}{{ m.name if m.role == 'user' }}")
+    encoder = Encoder.load(write_tokenizer(tmp_path, template))
+    omissions = Omissions()
+    used = [ASK | {"name": "Li"}, CALL | {"train": False, "note": ""}, RESULT | {"tool_call_id": "1"}, REPLY]
+    omissions.add_record(encoder.encode(parse_example({"messages": used})))
+    assert omissions.describe_unused_columns() is None
+    unused = [ASK | {"name": "Li"}, REPLY | {"mask": True, "name": "bot"}, ASK, REPLY | {"loss_scale": 2}]
+    omissions.add_record(encoder.encode(parse_example({"messages": unused})))
+    assert "keys of messages: 'mask', 'name', 'loss_scale';" in (omissions.describe_unused_columns() or "")
+
+
 def test_tool_arguments_become_a_string_if_the_template_needs_one(tmp_path: Path) -> None:
     template = get_template("qwen2").replace(
         "m.tool_calls | tojson", "m.tool_calls[0].function.name + m.tool_calls[0].function.arguments"

@@ -350,6 +350,7 @@ def open_data(
     except ConfigurationError as error:
         return str(error), "", 0
     lines += opened.skipped_records
+    lines += [f"warning: {text}" for text in opened.unused_columns]
     if model and opened.overrides_tokenizer:
         lines.append("the export gets the tokenizer of the data")
     return "\n".join(lines), opened.sources[0].manifest.digest(), phases.count(Phase.DATA)
@@ -398,6 +399,18 @@ def test_raw_data_is_tokenized_again_only_after_a_change(
     assert call(context, open_data, tmp_path, data)[0].startswith(
         f"training.data.path: {data['path']} line 41 is not valid"
     )
+
+
+def test_job_reads_its_named_encoding_and_warns_of_unused_keys(context: ForkServerContext, tmp_path: Path) -> None:
+    question, answer = make_messages("Która godzina?", "Już późno.")
+    record = json.dumps({"chat": [question, answer | {"mask": True}]}, ensure_ascii=False)
+    tokenizer = str(write_tokenizer(tmp_path / "model", TEMPLATE))
+    data = {"path": str(tmp_path / "a.jsonl"), "tokenizer": tokenizer, "columns": {"messages": "chat"}}
+    (tmp_path / "a.jsonl").write_bytes(record.encode())
+    log, digest, _ = call(context, open_data, tmp_path, data)
+    assert f"warning: In {data['path']}, the chat template does not use these keys of messages: 'mask'" in log
+    (tmp_path / "a.jsonl").write_bytes(record.encode("cp1250"))
+    assert call(context, open_data, tmp_path, data | {"encoding": "cp1250"})[1] == digest
 
 
 def open_hub_data(directory: Path, data: dict[str, Any], endpoint: str) -> tuple[str, str, int]:

@@ -6,12 +6,22 @@ import sys
 
 import pytest
 
-from ciuic_api.decoding import SAMPLE_BYTES, DecodingError, decode_lines
+from ciuic_api.decoding import SAMPLE_BYTES, DecodingError, decode_lines, find_encoding_error
+
+SINGLE_BYTE_ROWS = [
+    ("cp1252", "What\u2019s the refund?,You\u2019ll get £20 back."),
+    ("cp1252", "Welche Größe passt?,Bitte wählen Sie M."),
+    ("cp1251", "Когда вы открыты?,Мы работаем до шести."),
+    ("cp1250", "Jak złożyć zamówienie?,Wypełnij formularz."),
+    ("cp1254", "Şifremi nas\u0131l değiştiririm?,Ayarlardan."),
+    ("cp874", "ร้านเปิดกี่โมง,เปิดเก้าโมงเช้า"),
+]
 
 
-def decode(content: bytes, is_table: bool = False) -> tuple[str, list[str]]:
+def decode(content: bytes, is_table: bool = False, codec: str | None = None) -> tuple[str, list[str]]:
     notes: list[str] = []
-    return "".join(decode_lines(io.BytesIO(content), "a", notes.append, is_table=is_table)), notes
+    lines = decode_lines(io.BytesIO(content), "a", notes.append, codec=codec, setting="--encoding", is_table=is_table)
+    return "".join(lines), notes
 
 
 @pytest.mark.parametrize(
@@ -42,9 +52,6 @@ def test_each_encoding_gives_the_same_text(text: str, codec: str, mark: str, sho
         ("cp950", "Big5", "請問你們幾點開門,週一至週五\uff5e上午九點"),
         ("cp932", "Shift-JIS", "営業時間を教えてください。,平日の午前九時からです。"),
         ("cp949", "Korean (CP949)", "영업 시간이 어떻게 되나요?,평일 오전 9시부터입니다."),
-        ("cp1252", "Windows-1252", "What\u2019s the refund?,You\u2019ll get £20 back."),
-        ("cp1252", "Windows-1252", "Welche Größe passt?,Bitte wählen Sie M."),
-        ("cp1251", "Windows-1251", "Когда вы открыты?,Мы работаем до шести."),
     ],
 )
 def test_a_table_is_read_in_the_encoding_of_its_region(codec: str, shown: str, row: str, rows: int) -> None:
@@ -61,10 +68,44 @@ def test_one_chinese_cell_in_an_english_table_is_chinese(answer: str, rows: int)
     assert decode(text.encode("gbk"), is_table=True)[0] == text
 
 
-@pytest.mark.parametrize("text", ["Welche Größe passt?", "What\u2019s that? It\u2019s mine."])
-def test_western_text_that_is_no_table_is_refused(text: str) -> None:
-    with pytest.raises(DecodingError, match="a line 1 is not UTF-8 text"):
-        decode(text.encode("cp1252"))
+@pytest.mark.parametrize("is_table", [False, True])
+@pytest.mark.parametrize(("codec", "row"), SINGLE_BYTE_ROWS)
+def test_an_ambiguous_encoding_is_refused_with_both_remedies(codec: str, row: str, is_table: bool) -> None:
+    saved_as = '"CSV UTF-8"' if is_table else "UTF-8"
+    with pytest.raises(DecodingError, match=f"a line 2 is not UTF-8 text .* save the file as {saved_as}, .*--encoding"):
+        decode(f"instruction,output\r\n{row}\r\n".encode(codec), is_table)
+
+
+@pytest.mark.parametrize("ascii_rows", [1, SAMPLE_BYTES // 2])
+@pytest.mark.parametrize(("codec", "row"), [*SINGLE_BYTE_ROWS, ("gbk", "Label?,茶"), ("iso2022_jp", "何時?,九時")])
+def test_a_named_encoding_applies_to_files_that_are_not_utf_8(codec: str, row: str, ascii_rows: int) -> None:
+    text = "a,b\r\n" * ascii_rows + f"{row}\r\n"
+    note = f"a is read as {codec}, so line {ascii_rows + 1} has {row!r}; if that is wrong, save the file as UTF-8"
+    assert decode(text.encode(codec), True, codec) == (text, [note])
+    assert decode(text.encode(codec), False, codec)[0] == text.replace("\r", "")
+    assert decode(text.encode(), True, codec) == decode(text.encode("utf-8-sig"), True, codec) == (text, [])
+    assert decode(text.encode("utf-16"), True, codec)[0] == text
+
+
+def test_utf_16_without_a_byte_order_mark_needs_its_byte_order() -> None:
+    content = "a,b\n".encode("utf-16-le")
+    assert decode(content, codec="utf-16-le")[0] == decode(b"a,b\n", codec="utf-16-le")[0] == "a,b\n"
+    with pytest.raises(DecodingError, match="a cannot be read as utf-16"):
+        decode(content, codec="utf-16")
+
+
+def test_damage_is_refused_although_an_encoding_is_named() -> None:
+    with pytest.raises(DecodingError, match=f"a line {SAMPLE_BYTES + 1} is not cp1252 text"):
+        decode(b"a\n" * SAMPLE_BYTES + b"\x81\n", codec="cp1252")
+    whole = "".join(f"Größe {number}\n" for number in range(30)).encode()
+    with pytest.raises(DecodingError, match=r"a line 31 is not UTF-8 text .* save the file as UTF-8$"):
+        decode(whole + b"it\x92s\n", codec="cp1252")
+
+
+@pytest.mark.parametrize("codec", ["ansi", "base64", "idna", "undefined", "locale", "a\0"])
+def test_only_a_text_encoding_can_be_named(codec: str) -> None:
+    assert "does not know as a text encoding" in (find_encoding_error(codec) or "")
+    assert find_encoding_error("Windows-1250") is find_encoding_error("utf-16") is None
 
 
 @pytest.mark.parametrize(("codec", "damage"), [("utf-8", b"\x92s"), ("utf-16-le", b"\0\xdc")])

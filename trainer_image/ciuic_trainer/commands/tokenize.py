@@ -21,7 +21,7 @@ from tokenizers import Tokenizer
 from tqdm import tqdm
 
 from ciuic_api.data_files import TOKEN_SUFFIXES, split_suffixes
-from ciuic_api.decoding import DecodingError, read_text
+from ciuic_api.decoding import DecodingError, find_encoding_error, read_text
 from ciuic_api.training.spec import Columns, OnInvalid, PromptFormat
 from ciuic_trainer.data.dataset import MANIFEST, TOKENIZER, Manifest, Split
 from ciuic_trainer.data.sources import LocalFiles
@@ -180,6 +180,9 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--columns", type=_parse_columns, metavar="PURPOSE=COLUMN,...", help="such as prompt=problem,response=solution"
     )
     parser.add_argument(
+        "--encoding", metavar="NAME", help="encoding of the data files that are not UTF-8, such as cp1252"
+    )
+    parser.add_argument(
         "--on-invalid",
         type=OnInvalid,
         choices=list(OnInvalid),
@@ -201,6 +204,8 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     for name, minimum in (("document_lines", 1), ("held_out_every", 0), ("shard_tokens", 1)):
         if getattr(options, name) < minimum:
             parser.error(f"--{name.replace('_', '-')} is {getattr(options, name)} but must be at least {minimum}")
+    if options.encoding is not None and (error := find_encoding_error(options.encoding)):
+        parser.error(f"--encoding {error}")
     if (options.preview or options.is_fine_tuning or options.chat_template) and not options.tokenizer:
         parser.error("--preview, --fine-tune and --chat-template need --tokenizer")
     if not options.preview and len(options.paths) < 2:

@@ -60,6 +60,7 @@ Encoded = EncodedRecord | Invalid
 @dataclass(frozen=True, kw_only=True)
 class BuildOptions:
     columns: Columns | None = None
+    encoding: str | None = None
     prompt_format: PromptFormat = PromptFormat.CHAT
     on_invalid: OnInvalid = OnInvalid.FAIL
     is_fine_tuning: bool = False
@@ -152,7 +153,9 @@ def read_examples(
     first_locations: dict[bool, str] = {}
     unseen_columns: dict[str, str] = options.columns.to_json() if options.columns else {}
     for file in files:
-        records = read_records(file, options.document_lines, on_read, options.columns, omissions.add_note)
+        records = read_records(
+            file, options.document_lines, on_read, options.columns, omissions.add_note, options.encoding
+        )
         for location, value, is_row in records:
             try:
                 if isinstance(value, InvalidRecordError):

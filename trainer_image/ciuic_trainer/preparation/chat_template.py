@@ -30,6 +30,7 @@ from .conversation import (
     REASONING_END,
     REASONING_START,
     SYSTEM,
+    TOOL,
     USER,
     Conversation,
     InvalidRecordError,
@@ -49,6 +50,8 @@ _LEADING_TAGS = re.compile(r"\A(?:<think>\s*</think>|<think>|</think>)\s*")
 _EMPTY_BLOCK = re.compile(r"(?:\s*<think>)?(?:\s*</think>)?\s*")
 _PROBE = "CiuicProbe"
 _TAG = re.compile(rf"{_PROBE}\d+x")
+_CALL_REFERENCES = {(TOOL, "tool_call_id"), (TOOL, "name")}
+"""These keys only say to which call a result belongs. Most templates show that by the order."""
 _QUESTION = Message(USER, "?")
 _SET_TEMPLATE = "set training.data.chatTemplate to a template"
 _TOOL_TEMPLATES = (
@@ -79,6 +82,8 @@ class EncodedConversation(NamedTuple):
     answers: int
     answers_without_reasoning: int
     """The number of answers that teach a reasoning model not to reason."""
+    unused_keys: tuple[str, ...] = ()
+    """The keys of its messages that have no effect."""
 
 
 class _Sample(NamedTuple):
@@ -102,6 +107,8 @@ class ChatTemplate:
         """Use the chat template of a transformers tokenizer."""
         self._tokenizer = tokenizer
         self._renderers: dict[bool, tuple[_Renderer, _Renderer]] = {}
+        self._is_key_used: dict[tuple[str, str], bool] = {}
+        """Whether the template uses a key in the messages of a role. The first conversation that has it decides."""
 
     def encode(self, conversation: Conversation) -> EncodedConversation:
         """Return the samples of a conversation. Raises InvalidRecordError."""
@@ -118,7 +125,8 @@ class ChatTemplate:
         without_reasoning = sum(
             self._skips_reasoning(sample.text, *span) for sample in samples for span in sample.answers
         )
-        return EncodedConversation(list(map(self._tokenize, samples)), len(turns), without_reasoning)
+        unused_keys = self._find_unused_keys(conversation, turns[-1])
+        return EncodedConversation(list(map(self._tokenize, samples)), len(turns), without_reasoning, unused_keys)
 
     def encode_prompt(self, history: list[Message]) -> list[int]:
         """Return the token IDs after which the model writes the next answer. Raises InvalidRecordError."""
@@ -156,6 +164,23 @@ class ChatTemplate:
                 training = _Renderer(self._tokenizer, patched)
             self._renderers[has_tools] = serving, training
         return self._renderers[has_tools]
+
+    def _find_unused_keys(self, conversation: Conversation, last: _Turn) -> tuple[str, ...]:
+        """Return the keys of the messages without which the last turn is rendered the same."""
+        keys = [
+            (message.role, key)
+            for message in conversation.messages
+            for key, value in message.other_fields.items()
+            if value not in ("", {}) and (message.role, key) not in _CALL_REFERENCES
+        ]
+        for role, key in keys:
+            if (role, key) not in self._is_key_used:
+                try:
+                    is_used = self._render_turn(_remove_key(conversation, role, key), last.position) != last
+                except InvalidRecordError:
+                    is_used = True
+                self._is_key_used[role, key] = is_used
+        return tuple(key for role, key in keys if not self._is_key_used[role, key])
 
     def _skips_reasoning(self, text: str, start: int, end: int) -> bool:
         """Return whether the model could reason before this answer in a sample, and would learn not to."""
@@ -448,6 +473,14 @@ def _build_variables(conversation: Conversation) -> Variables:
     if any(message.has_reasoning for message in messages) and variables.keys().isdisjoint(THINKING_SWITCHES):
         variables = variables | _THINKING_ON
     return variables | {"tools": tools} if tools else variables
+
+
+def _remove_key(conversation: Conversation, role: str, key: str) -> Conversation:
+    messages = []
+    for message in conversation.messages:
+        kept = {name: value for name, value in message.other_fields.items() if (message.role, name) != (role, key)}
+        messages.append(replace(message, other_fields=kept))
+    return conversation._replace(messages=messages)
 
 
 def _find_trailing_tags(prompt: str) -> str:

@@ -23,6 +23,9 @@ ROLES = {
     **dict.fromkeys((TOOL, "observation", "tool_response", "function", "ipython"), TOOL),
 }
 REASONING_FIELDS = ("reasoning_content", "reasoning", "thinking")
+WEIGHT_FIELDS = ("weight", "loss_weight")
+LOSS_FIELDS = (*WEIGHT_FIELDS, "loss", "loss_scale", "train", "training")
+"""With 0 or false in one of these, OpenAI, LLaMA-Factory, ms-swift and Axolotl exclude a message from the loss."""
 REASONING_START = "<think>"
 REASONING_END = "</think>"
 _CALL_TAGS = re.compile(r"\A\s*<tool_call>|</tool_call>\s*\Z")
@@ -81,13 +84,18 @@ def parse_conversation(fields: Mapping[str, Any], raw_messages: list[Any], first
             # ms-swift writes the text and each call of one answer as separate messages.
             calls = previous.tool_calls + message.tool_calls
             is_trained = previous.is_trained and message.is_trained
-            messages[-1] = replace(previous, tool_calls=calls, is_trained=is_trained)
+            other_fields = {**message.other_fields, **previous.other_fields}
+            messages[-1] = replace(previous, tool_calls=calls, is_trained=is_trained, other_fields=other_fields)
         elif previous and "developer" in (role, previous_role):  # Many templates render only one system message.
             messages[-1] = replace(previous, content=f"{previous.content}\n\n{message.content}")
         else:
             messages.append(message)
         previous_role = role
     messages = _add_system_prompt(messages, fields.get("system"))
+    if len(messages) == 1 and messages[0].is_trained:
+        raise InvalidRecordError(
+            'has only an assistant message; add its question, or to learn it as plain text, write it as {"text": "..."}'
+        )
     if messages:  # A server never generates the first message, so a greeting is only context.
         messages[0] = replace(messages[0], is_trained=False)
     while messages and not messages[-1].is_trained:  # What follows the last answer cannot affect the loss.
@@ -131,17 +139,17 @@ def _parse_message(raw: object, number: int, *, may_train: bool) -> tuple[str, M
         )
     if not isinstance(role, str) or role not in ROLES:  # Many templates silently drop such a message.
         raise InvalidRecordError(f"has the role {role!r} in message {number}; use system, user, assistant or tool")
-    # OpenAI's format excludes an answer with `weight: 0`, LLaMA-Factory's with `loss_weight: 0`, and ms-swift's
-    # with `loss: false`.
-    weight = fields.pop("weight", fields.pop("loss_weight", 1))
-    has_loss = fields.pop("loss", True)
-    if weight not in (0, 1):
-        raise InvalidRecordError(f"has a message with weight {weight!r}; use 0 or 1")
+    has_loss = _take_loss_fields(fields, number)
     calls = _parse_calls(fields.pop("tool_calls", None) or fields.pop("function_call", None) or [], number)
     thoughts = [thought for name in REASONING_FIELDS if (thought := fields.pop(name, None))]
     if ROLES[role] == ASSISTANT and isinstance(fields.get("content"), list):
         parts = []
         for part in fields["content"]:
+            if may_train and has_loss and isinstance(part, dict) and 0 in map(part.get, LOSS_FIELDS):
+                raise InvalidRecordError(
+                    f"excludes a part of message {number} from the loss, but an answer is learned as a whole;"
+                    ' remove that part, or give the message "weight": 0'
+                )
             match part:  # These are the content parts of LLaMA-Factory.
                 case {"type": "reasoning", "value": thought}:
                     thoughts.append(thought)
@@ -165,7 +173,19 @@ def _parse_message(raw: object, number: int, *, may_train: bool) -> tuple[str, M
     message = _extract_reasoning(message, thoughts)
     if role in CALL_ROLES:
         message = replace(message, content="", tool_calls=calls + _parse_calls(message.content, number))
-    return role, replace(message, is_trained=bool(may_train and weight and has_loss))
+    return role, replace(message, is_trained=may_train and has_loss)
+
+
+def _take_loss_fields(fields: dict[str, Any], number: int) -> bool:
+    """Remove the fields that say whether a message is learned, and return False if any of them excludes it."""
+    has_loss = True
+    for name in filter(fields.__contains__, LOSS_FIELDS):
+        value = fields[name]
+        if value in (0, 1):
+            has_loss &= bool(fields.pop(name))
+        elif name in WEIGHT_FIELDS or not (isinstance(value, int | float) and value > 0):  # Others are only unused.
+            raise InvalidRecordError(f"has {name} {value!r:.60} in message {number}; use 0 or 1, or false or true")
+    return has_loss
 
 
 def _parse_content(content: object, number: int, *, is_data: bool) -> str:

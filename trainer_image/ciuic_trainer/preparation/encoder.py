@@ -36,6 +36,7 @@ class EncodedRecord(NamedTuple):
     answers: int = 0
     """The number of answers that the chat template has rendered."""
     answers_without_reasoning: int = 0
+    unused_keys: tuple[str, ...] = ()
 
 
 class Encoder:
@@ -136,7 +137,7 @@ class Encoder:
         if not all(mask[1:].any() for _, mask in encoded.samples):
             raise InvalidRecordError("has no tokens to learn from; check the record and the chat template")
         samples = [_add_flags(ids, mask) for ids, mask in encoded.samples]
-        return EncodedRecord(samples, encoded.answers, encoded.answers_without_reasoning)
+        return EncodedRecord(samples, encoded.answers, encoded.answers_without_reasoning, encoded.unused_keys)
 
     def encode_prompt(self, messages: list[dict[str, str]]) -> list[int]:
         """Return the tokens that precede the next answer, as in training. Raises InvalidRecordError.

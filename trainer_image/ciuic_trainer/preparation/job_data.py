@@ -45,7 +45,7 @@ from .new_tokenizer import write_sample_dataset
 from .omissions import Omissions
 from .preview import describe_sample, read_first_samples
 from .raw_files import RawFile, find_local_files, find_remote_files
-from .split_names import find_evaluation_files, find_plain_evaluation_files
+from .split_names import find_evaluation_files, find_plain_evaluation_files, find_separated_evaluation_files
 
 REPORT_SECONDS = 30.0
 HASH_BLOCK_BYTES = 16 * 1024**2
@@ -95,7 +95,7 @@ class JobData:
         self.skipped_records: list[str] = []
         """A description of the skipped records, for each source that has some."""
         self.unused_columns: list[str] = []
-        """A description of the unused columns, for each source of records whose columns are not declared."""
+        """A description of the unused columns and keys, for each source whose `columns` do not explain them."""
         self.pitfalls: list[str] = []
         """The warnings about surprising effects of the data. Only the first rank of a pod has all of them."""
         sources = training.data.all_sources()
@@ -217,7 +217,8 @@ class JobData:
         for note in omissions.notes:
             self._log_note(note)
         if unused := omissions.describe_unused_columns():
-            if source.columns or self._training.data.columns or files.manifest.record_index is None:
+            is_declared = source.columns or self._training.data.columns or files.manifest.record_index is None
+            if is_declared and not omissions.unused_keys:
                 self._log(f"data: in {path}, {unused}")
             else:
                 self.unused_columns.append(f"In {path}, {unused}")
@@ -343,6 +344,7 @@ class JobData:
         )
         options = BuildOptions(
             columns=source.columns or data.columns,
+            encoding=data.encoding,
             prompt_format=data.prompt_format,
             on_invalid=data.on_invalid or OnInvalid.FAIL,
             is_fine_tuning=self._training.model.pretrained is not None,
@@ -442,7 +444,8 @@ def _list_former_selections(
     selections = [current]
     for files in (unreserved, found):
         names = [file.name for file in files]
-        for left_out in (find_evaluation_files(path, names), find_plain_evaluation_files(path, names), []):
+        rules = (find_evaluation_files, find_separated_evaluation_files, find_plain_evaluation_files)
+        for left_out in (*(rule(path, names) for rule in rules), []):
             if (selection := _leave_out(files, left_out)) not in selections:
                 selections.append(selection)
     return selections[1:]

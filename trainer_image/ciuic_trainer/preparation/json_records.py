@@ -3,6 +3,7 @@
 import itertools
 import json
 import re
+import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -41,31 +42,37 @@ def read_json(lines: Iterator[str], name: str, known: KnownColumns, on_note: OnN
     del ahead  # It would keep all lines in memory.
     start = "".join(head).strip()
     is_array = start.startswith("[")
-    try:
-        if is_array or (len(head) > 1 and _is_one_value(start)):
-            records = _read_values("".join(lines), name, is_array)
-        else:
-            records = _read_lines(lines, name)
-        first = list(itertools.islice(records, 2))
-        if len(first) == 1 and not is_array:
-            first = _unwrap(first[0], known, on_note)
-        for location, value, _ in itertools.chain(first, records):
-            if isinstance(value, _AmbiguousObject) and (repeated := known.names.intersection(value.repeated)):
-                value = InvalidRecordError(
-                    f"has the key {min(repeated)!r:.60} more than once, so it would be misread; keep one"
-                )
-            yield Record(location, value)
-    except RecursionError:
-        raise ConfigurationError(f"{name} has JSON that is nested too deeply to be read; flatten it") from None
+    if is_array or (len(head) > 1 and _is_one_value(start)):
+        records = _read_values("".join(lines), name, is_array)
+    else:
+        records = _read_lines(lines, name)
+    first = list(itertools.islice(records, 2))
+    if len(first) == 1 and not is_array:
+        first = _unwrap(first[0], known, on_note)
+    for location, value, _ in itertools.chain(first, records):
+        if isinstance(value, _AmbiguousObject) and (repeated := known.names.intersection(value.repeated)):
+            value = InvalidRecordError(
+                f"has the key {min(repeated)!r:.60} more than once, so it would be misread; keep one"
+            )
+        yield Record(location, value)
 
 
 def _is_one_value(start: str) -> bool:
     """Return whether the first lines of a file are one value, or the beginning of one."""
     try:
-        json.loads(start)
+        json.loads(start, parse_int=str)  # A number that is too long says nothing about the layout.
     except json.JSONDecodeError as error:
         return error.pos == len(start)
+    except RecursionError:
+        return False
     return True
+
+
+def _describe_limit(error: ValueError | RecursionError) -> str:
+    """Describe why Python cannot decode a value whose syntax may be valid."""
+    if isinstance(error, RecursionError):
+        return "is nested too deeply to be read; flatten it"
+    return f"has a number with more than {sys.get_int_max_str_digits():,} digits; put it in quotes"
 
 
 def _read_lines(lines: Iterable[str], name: str) -> Iterator[Record]:
@@ -79,6 +86,8 @@ def _read_lines(lines: Iterable[str], name: str) -> Iterator[Record]:
                 f"is not valid JSON: {error.msg} (column {error.pos + 1}); write each record as one object on one line,"
                 " with double quotes. In Python, use json.dumps(record) instead of str(record)"
             )
+        except (ValueError, RecursionError) as error:
+            value = InvalidRecordError(_describe_limit(error))
         yield Record(f"{name} line {number}", value)
 
 
@@ -90,14 +99,16 @@ def _read_values(text: str, name: str, is_array: bool) -> Iterator[Record]:
     while (separator := _SEPARATOR.match(text, end)) and not text.startswith("]", start := separator.end()):
         if start == len(text) and not is_array:
             return
+        line = line + text.count("\n", counted, start)
+        counted = start
         try:
             value, end = _DECODER.raw_decode(text, start)
         except json.JSONDecodeError as error:
             raise ConfigurationError(
                 f"{name} line {error.lineno} is not valid JSON: {error.msg} (column {error.colno}); correct it"
             ) from error
-        line = line + text.count("\n", counted, start)
-        counted = start
+        except (ValueError, RecursionError) as error:
+            raise ConfigurationError(f"{name} line {line} begins a value that {_describe_limit(error)}") from error
         yield Record(f"{name} line {line}", value)
     if not is_array or text[end:].replace(",", "").strip() != "]":
         raise ConfigurationError(

@@ -28,6 +28,8 @@ class Omissions(msgspec.Struct, kw_only=True):
     example: str | None = None
     """The location and the problem of the first skipped record."""
     unused_columns: list[str] = msgspec.field(default_factory=list)
+    unused_keys: list[str] = msgspec.field(default_factory=list)
+    """The keys of messages that the chat template does not use."""
     notes: list[str] = msgspec.field(default_factory=list)
     """Facts about the reading that the user may not expect, such as an encoding or a title that was left out."""
     answers: int = 0
@@ -48,6 +50,7 @@ class Omissions(msgspec.Struct, kw_only=True):
     def add_record(self, record: EncodedRecord) -> None:
         self.answers += record.answers
         self.answers_without_reasoning += record.answers_without_reasoning
+        _add_names(self.unused_keys, record.unused_keys)
         self.split_records += len(record.samples) > 1
         self.tokens += sum(map(len, record.samples))
         self.repeated_tokens += sum(int(np.count_nonzero(tokens & NO_LOSS)) for tokens in record.samples[:-1])
@@ -58,9 +61,7 @@ class Omissions(msgspec.Struct, kw_only=True):
             self.example = problem[:MAX_EXAMPLE_CHARACTERS].encode(errors="replace").decode()
 
     def add_unused_columns(self, names: Iterable[str]) -> None:
-        for name in names:
-            if name not in self.unused_columns and len(self.unused_columns) <= MAX_LISTED_COLUMNS:
-                self.unused_columns.append(name.encode(errors="replace").decode())
+        _add_names(self.unused_columns, names)
 
     def add_note(self, note: str) -> None:
         note = note.encode(errors="replace").decode()
@@ -73,9 +74,17 @@ class Omissions(msgspec.Struct, kw_only=True):
         return f"{self.skipped:,} of {self.records:,} records are invalid and were skipped. For example, {self.example}"
 
     def describe_unused_columns(self) -> str | None:
-        if not self.unused_columns:
-            return None
-        return f"these columns are not used: {format_columns(self.unused_columns)}; see training.data.columns"
+        parts = []
+        if self.unused_columns:
+            parts.append(
+                f"these columns are not used: {format_columns(self.unused_columns)}; see training.data.columns"
+            )
+        if self.unused_keys:
+            parts.append(
+                f"the chat template does not use these keys of messages: {format_columns(self.unused_keys)}; to"
+                ' exclude an answer, give it "weight": 0'
+            )
+        return ". Also, ".join(parts) or None
 
     def list_pitfalls(self) -> list[str]:
         """Describe what the chat template makes of the records that their author may not expect."""
@@ -93,3 +102,9 @@ class Omissions(msgspec.Struct, kw_only=True):
                 ' the tokens. To learn only the last answers, give the others "weight": 0.'
             )
         return pitfalls
+
+
+def _add_names(listed: list[str], names: Iterable[str]) -> None:
+    for name in names:
+        if name not in listed and len(listed) <= MAX_LISTED_COLUMNS:
+            listed.append(name.encode(errors="replace").decode())

@@ -39,11 +39,17 @@ MAX_DOCUMENT_TOKENS = 2**18
 """A token file without end tokens is cut after about this many tokens, so that it can be sharded and held out."""
 MAX_TOKEN_ID = 2**20
 """No vocabulary is this large, but two uint16 tokens that are read as one uint32 almost always exceed it."""
+_ENCODING_SETTING = "training.data.encoding (--encoding)"
 _JSON_START = re.compile(r"""\[?\s*\{\s*["']""")
 
 
 def read_records(
-    file: RawFile, document_lines: int, on_read: OnRead, columns: Columns | None, on_note: OnNote
+    file: RawFile,
+    document_lines: int,
+    on_read: OnRead,
+    columns: Columns | None,
+    on_note: OnNote,
+    encoding: str | None = None,
 ) -> Iterator[Record]:
     """Yield a file's records, and pass what the user may not expect of the reading to `on_note`.
 
@@ -59,7 +65,7 @@ def read_records(
         return
     with _open(file, on_read) as (stream, report):
         for number, record in enumerate(
-            _read_stream(stream, file.name, document_lines, KnownColumns(columns), on_note)
+            _read_stream(stream, file.name, document_lines, KnownColumns(columns), on_note, encoding)
         ):
             yield record
             if number % 64 == 0:
@@ -185,7 +191,7 @@ def _drop_nulls(value: Any) -> Any:
 
 
 def _read_stream(
-    stream: IO[bytes], name: str, document_lines: int, known: KnownColumns, on_note: OnNote
+    stream: IO[bytes], name: str, document_lines: int, known: KnownColumns, on_note: OnNote, encoding: str | None
 ) -> Iterator[Record]:
     suffix, _ = split_suffixes(name)
     if suffix == ".xlsx":
@@ -194,7 +200,9 @@ def _read_stream(
         return read_rows(read_workbook(stream, name, known, on_note), known, on_note)
     if suffix in WORKBOOK_SUFFIXES:
         raise ConfigurationError(f"{name} is a kind of spreadsheet that is not supported; save it as .xlsx or CSV")
-    lines = decode_lines(stream, name, on_note, is_table=suffix in USUAL_DELIMITERS)
+    lines = decode_lines(
+        stream, name, on_note, codec=encoding, setting=_ENCODING_SETTING, is_table=suffix in USUAL_DELIMITERS
+    )
     if suffix in USUAL_DELIMITERS:
         return read_rows(split_lines(lines, name, USUAL_DELIMITERS[suffix], known), known, on_note)
     head = list(itertools.islice(lines, document_lines))

@@ -18,12 +18,31 @@ _FIRST_WORDS = {"test", "val"}
 _FILLER = re.compile(r"(dataset|data|set|split|part|shard|数据集|数据|集)$")
 _SHARD_NUMBER = re.compile(r"\d+-of-\d+.*")
 _WORD = re.compile(r"[^\W\d_]+")
+_JOINT = re.compile(
+    r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])"  # testA, QATest
+    r"|(?<=[A-Za-z])(?=[一-鿿])|(?<=[一-鿿])(?=[A-Za-z])"  # 测试集A
+    r"|(?i:(?<=test)(?=[ab](?![a-z])))"  # testa
+)
+"""Matches between two words that have no separator."""
 
 
 def find_evaluation_files(directory: str, names: Sequence[str]) -> list[str]:
     """Return those of the files below a directory that are for evaluation, or none if all are.
 
     A file that a path or a pattern names is not below `directory`, so it is never among them.
+    """
+    prefix = directory.rstrip("/") + "/"
+    respelled = {name: prefix + _JOINT.sub("_", name.removeprefix(prefix)) for name in names if name.startswith(prefix)}
+    marked = set(find_separated_evaluation_files(directory, [respelled.get(name, name) for name in names]))
+    separated = find_separated_evaluation_files(directory, names)
+    splits = {*separated, *(name for name in respelled if respelled[name] in marked)}
+    return sorted(splits) if len(splits) < len(names) else separated
+
+
+def find_separated_evaluation_files(directory: str, names: Sequence[str]) -> list[str]:
+    """Return the evaluation files that `find_plain_evaluation_files`, a first word or a Chinese twin marks.
+
+    Stored runs have left out exactly these files, and find their tokens by that selection. Do not change it.
     """
     paths = _split_paths(directory, names)
     stems = {name: "/".join(map(" ".join, parts)) for name, parts in paths.items()}

@@ -79,6 +79,7 @@ def node_selector_terms(count: int) -> Json:
         ),
         (export_to("/models-new", nfs={"server": "a", "path": "/"}), "which is not on a persistent volume"),
         (export_best(), "heldOutEvery 0 leaves no records for evaluation"),
+        ({"training": {"steps": 1, "data": {"path": "/data", "encoding": "ansi"}}}, "data.encoding is 'ansi', which"),
         ({"training": {"steps": 1, "expertParallel": 3}}, "does not divide the 8 routed experts"),
         (model(preset="Tiny", config={"hidden_size": 4096}), "training.data is required"),
         ({"watchdog": {"logRules": [{"name": "r", "pattern": "a{,99999999999}"}]}}, "not a valid RE2 pattern"),

@@ -49,11 +49,11 @@ def name_run(*arguments: str) -> str:
 
 def test_printed_job_has_only_what_was_asked_and_runs_as_a_file(project: Path) -> None:
     options = ("--qlora", "--epochs", "2", "--lr", "1e-3", "--sequence-length", "512", "--columns", "text=正文")
-    job = print_job("deepseek-ai/DeepSeek-R1-Distill-Qwen-7B", "data", *options)
+    job = print_job("deepseek-ai/DeepSeek-R1-Distill-Qwen-7B", "data", *options, "--encoding", "gbk")
     assert job["metadata"]["name"].startswith("r1-distill-qwen-7b-")
     assert job["spec"]["training"] == {
         "model": {"pretrained": "deepseek-ai/DeepSeek-R1-Distill-Qwen-7B"},
-        "data": {"path": "./data", "heldOutEvery": 0, "columns": {"text": "正文"}},
+        "data": {"path": "./data", "heldOutEvery": 0, "columns": {"text": "正文"}, "encoding": "gbk"},
         "lora": {"quantize": True},
         "epochs": 2,
         "learningRate": {"peak": 1e-3},

@@ -41,7 +41,7 @@ def predict(*arguments):
     return result.output
 
 
-@pytest.mark.parametrize("run", select_runs("finetune", "job-file", "mixture"), ids=str)
+@pytest.mark.parametrize("run", select_runs("finetune", "job-file", "mixture", "records"), ids=str)
 @pytest.mark.parametrize("has_record", [True, False], ids=["same machine", "only the store"])
 def test_same_command_means_the_stored_run(enter, monkeypatch, run, has_record):
     enter(run)

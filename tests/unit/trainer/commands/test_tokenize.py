@@ -291,6 +291,18 @@ def test_tokenizer_without_the_end_token_is_rejected(tmp_path: Path) -> None:
         tokenize([text], tmp_path / "out", options)
 
 
+def test_table_in_an_ambiguous_encoding_needs_its_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "a.csv").write_bytes("text\r\nJak złożyć zamówienie?\r\n".encode("cp1250"))
+    arguments = [str(tmp_path / "a.csv"), str(tmp_path / "out"), "--vocabulary=300"]
+    with pytest.raises(SystemExit, match=r'a.csv line 2 is not UTF-8 .*"CSV UTF-8", .*data.encoding \(--encoding\)'):
+        main(arguments)
+    with pytest.raises(SystemExit):
+        main([*arguments, "--encoding=polish"])
+    assert "--encoding is 'polish', which Python does not know" in capsys.readouterr().err
+    main([*arguments, "--encoding=cp1250"])
+    assert decoded(tmp_path / "out", LocalFiles(tmp_path / "out").manifest, Split.TRAIN) == ["Jak złożyć zamówienie?"]
+
+
 def test_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = lines_file(tmp_path / "a.jsonl")
     main([str(text), str(tmp_path / "out"), "--vocabulary", "300", "--held-out-every", "4"])

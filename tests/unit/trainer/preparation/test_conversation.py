@@ -65,6 +65,28 @@ def test_greeting_is_only_context() -> None:
 
 
 @pytest.mark.parametrize(
+    ("fields", "is_trained"),
+    [
+        ({"train": False}, False),
+        ({"training": False}, False),
+        ({"loss_scale": 0.0}, False),
+        ({"loss": False}, False),
+        ({"weight": 1, "loss_weight": 0}, False),
+        ({"train": True, "training": None, "loss_scale": 1}, True),
+    ],
+)
+def test_excluded_answer_is_only_context(fields: dict[str, Any], is_trained: bool) -> None:
+    messages = parse_conversation({}, [ASK, REPLY | fields, ASK, REPLY]).messages
+    assert [message.is_trained for message in messages] == [False, is_trained, False, True]
+    assert not messages[1].other_fields
+
+
+def test_lone_assistant_message_belongs_in_text() -> None:
+    with pytest.raises(InvalidRecordError, match=r'has only an assistant message; .* write it as \{"text"'):
+        parse_conversation({}, [REPLY])
+
+
+@pytest.mark.parametrize(
     ("answer", "message"),
     [
         (say("assistant", " \n"), "has an empty answer in message 2"),
@@ -74,6 +96,10 @@ def test_greeting_is_only_context() -> None:
         (say("function_call", "add(1)"), "invalid JSON in the tool calls of message 2"),
         (say("assistant", "", tool_calls=[{"arguments": {}}]), "tool call without a name"),
         (say("user", "a", reasoning="r"), "move them to an assistant message"),
+        (say("assistant", "a", train=False), "has no assistant message to learn from"),
+        (say("assistant", "a", train="false"), "has train 'false' in message 2; use 0 or 1"),
+        (say("assistant", "a", weight=0.5), "has weight 0.5 in message 2; use 0 or 1"),
+        (REPLY | {"content": [{"type": "text", "text": "a", "train": False}]}, "excludes a part of message 2"),
     ],
 )
 def test_invalid_answers_are_refused(answer: dict[str, Any], message: str) -> None:

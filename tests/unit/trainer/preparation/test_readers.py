@@ -18,6 +18,7 @@ from ciuic_trainer.preparation.readers import read_records
 RECORDS = [{"instruction": "集群叫什么, 在哪", "output": "007"}, {"instruction": "Who?", "output": 'a "b"\nc'}]
 CLEAN = 'instruction,output\n"集群叫什么, 在哪",007\nWho?,"a ""b""\nc"\n'
 BODY = '集群叫什么, 在哪{0}007\nWho?{0}"a ""b""\nc"\n'
+LONG = "7" * 5000
 
 
 def read(path: Path, columns: Columns | None = None, notes: list[str] | None = None) -> list[Any]:
@@ -134,7 +135,11 @@ def test_quoted_code_in_a_tsv_file_may_have_tabs(tmp_path: Path) -> None:
         ("a.jsonl", '{"text": "a", "text": "b"}', "line 1 has the key 'text' more than once"),
         ("a.json", json.dumps({"train": RECORDS, "test": RECORDS}), "below the keys 'train', 'test'"),
         ("a.json", '{\n"data": [\n{"text": "a"}\n{"text": "b"}]}', "line 4 is not valid JSON"),
-        pytest.param("a.json", "[" * 100_000, "nested too deeply", id="deep"),
+        pytest.param("a.json", "[\n" + "[" * 100_000, "a.json line 2 .* nested too deeply", id="deep"),
+        pytest.param("a.jsonl", "{}\n" + "[" * 100_000, "a.jsonl line 2 is nested too deeply", id="deep line"),
+        pytest.param("a.jsonl", f'{{"a": {LONG}}}\n{{}}', "a.jsonl line 1 has a number with more than", id="long"),
+        pytest.param("a.json", f'[{{}},\n{{"a": {LONG}}}]', "a.json line 2 .* a number with more", id="long in array"),
+        pytest.param("a.json", f'{{\n"a": {LONG}\n}}', "a.json line 1 .* a number with more", id="long indented"),
     ],
 )
 def test_ambiguous_files_are_refused(tmp_path: Path, name: str, text: str, message: str) -> None:

@@ -2,7 +2,11 @@
 
 import pytest
 
-from ciuic_trainer.preparation.split_names import find_evaluation_files, find_plain_evaluation_files
+from ciuic_trainer.preparation.split_names import (
+    find_evaluation_files,
+    find_plain_evaluation_files,
+    find_separated_evaluation_files,
+)
 
 
 @pytest.mark.parametrize(
@@ -23,6 +27,10 @@ from ciuic_trainer.preparation.split_names import find_evaluation_files, find_pl
         ("chat.jsonl test_taking_tips.jsonl", ""),
         ("医疗问答训练集.json 血液测试问答.json", "医疗问答测试集.json 医疗问答验证集.json"),
         ("模型训练问答训练集.json", "test_v2.json 模型训练问答测试集.json"),
+        ("train.json", "QATest.json TestB/a.json testA.json test_a.json testb.json valClean.json"),
+        ("qaTrain.json bloodTestQA.json devOps.json Testimony.json values.json", "qaDev.json testA.json"),
+        ("训练集A.csv", "测试集A.csv"),
+        ("chat.json testA.json", ""),
     ],
 )
 @pytest.mark.parametrize("directory", ["/test/data", "s3://bucket/dev/"])
@@ -35,6 +43,8 @@ def test_splits_are_told_from_subjects(directory, trained, left_out):
 def test_the_selection_of_stored_runs_is_unchanged():
     names = ["train.jsonl", "test.jsonl", "qa_val.jsonl", "test_v2.jsonl", "问答训练集.json", "问答测试集.json"]
     assert find_plain_evaluation_files("d", [f"d/{name}" for name in names]) == ["d/qa_val.jsonl", "d/test.jsonl"]
+    separated = find_separated_evaluation_files("d", [f"d/{name}" for name in (*names, "testA.json")])
+    assert separated == ["d/qa_val.jsonl", "d/test.jsonl", "d/test_v2.jsonl", "d/问答测试集.json"]
 
 
 def test_pattern_selects_every_file_that_it_matches():
