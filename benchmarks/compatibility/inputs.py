@@ -9,7 +9,7 @@ from tokenizers.implementations import ByteLevelBPETokenizer
 
 from benchmarks.compatibility.framework import SAVE_STEPS, STEPS
 
-DESCRIPTION = "A tiny random model and a generated dataset replace the downloads."
+DESCRIPTION = "The model and the data."
 TRAINER_ARGUMENTS = (f"--max_steps={STEPS}", f"--save_steps={SAVE_STEPS}", "--logging_steps=1")
 WIDTH = 32
 SPECIAL_TOKENS = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]

@@ -123,7 +123,7 @@ FRAMEWORKS = (
         name="torchtitan-saves",
         title="torchtitan",
         packages=("torchtitan", "torch"),
-        imitated="The GPUs and NCCL are simulated.",
+        imitated="The GPUs and NCCL.",
         prepare=partial(prepare_on_gpus, simulated_gpus.prepare_torchtitan),
     ),
 )

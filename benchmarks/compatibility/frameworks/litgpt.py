@@ -58,7 +58,7 @@ FRAMEWORKS = (
         name="litgpt",
         title="Lightning Fabric, `litgpt finetune_full` with FSDP",
         packages=("litgpt", "lightning", "torch"),
-        imitated=f"The GPUs and NCCL are simulated. {inputs.DESCRIPTION} The log has only three decimals of each loss.",
+        imitated=f"The GPUs and NCCL. {inputs.DESCRIPTION} The log has only three decimals of each loss.",
         prepare=prepare,
     ),
 )

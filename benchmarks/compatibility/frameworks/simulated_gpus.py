@@ -6,10 +6,7 @@ from pathlib import Path
 from benchmarks.compatibility.framework import OUTPUT, SAVE_STEPS, STEPS, Framework, Program, link_example
 from tests.support.simulated_gpus import frameworks
 
-MEGATRON_IMITATED = (
-    "The GPUs and NCCL are simulated. The entry script is ours, and it patches the optimizer so that it resumes without"
-    " Transformer Engine."
-)
+MEGATRON_IMITATED = "The GPUs, NCCL and the entry script."
 
 
 def build_program(program: frameworks.Program, *arguments: str, **variables: str) -> Program:
@@ -59,7 +56,7 @@ FRAMEWORKS = (
         name="torchtitan",
         title="torchtitan, FSDP2",
         packages=("torchtitan", "torch"),
-        imitated="The GPUs and NCCL are simulated.",
+        imitated="The GPUs and NCCL.",
         prepare=prepare_torchtitan,
     ),
 )

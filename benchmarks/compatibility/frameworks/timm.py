@@ -65,9 +65,7 @@ FRAMEWORKS = (
         name="timm",
         title="timm, `timme-train-cls` with EMA",
         packages=("timme", "timm", "torch"),
-        imitated=(
-            "The GPUs and NCCL are simulated. The images are generated. The log has only three digits of each loss."
-        ),
+        imitated="The GPUs and NCCL. The images are generated. The log has only three digits of each loss.",
         prepare=prepare,
     ),
 )

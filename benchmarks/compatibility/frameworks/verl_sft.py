@@ -34,7 +34,7 @@ FRAMEWORKS = (
         name="verl-sft",
         title="[verl](../guides/ray.md#verl), `SFTTrainer` with FSDP",
         packages=("verl", "transformers", "torch"),
-        imitated=f"The GPUs and NCCL are simulated. {inputs.DESCRIPTION}",
+        imitated=f"The GPUs and NCCL. {inputs.DESCRIPTION}",
         prepare=prepare,
     ),
 )
