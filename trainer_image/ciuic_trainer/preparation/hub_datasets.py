@@ -10,6 +10,8 @@ import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import torch.distributed
+
 from ciuic_api.data_files import DATA_SUFFIXES, split_suffixes
 from ciuic_api.training.spec import Source
 from ciuic_trainer.errors import ConfigurationError
@@ -45,6 +47,20 @@ def download_dataset(source: Source, on_progress: Callable[[], object]) -> tuple
         for name in selected
         for file in find_local_files(str(directory / name))
     ]
+
+
+def require_same_dataset(path: str, digest: str) -> None:
+    """Raise ConfigurationError unless all ranks pass the same digest of a dataset's tokens. All ranks must call this.
+
+    Without a store, each pod resolves the revision itself, and one of them may fall back to an older cached commit.
+    """
+    digests = [""] * torch.distributed.get_world_size()
+    torch.distributed.all_gather_object(digests, digest)
+    if len(set(digests)) > 1:
+        raise ConfigurationError(
+            f"training.data: the pods have different commits of {path}, which their logs name; set `revision` next to"
+            " the path to one of them"
+        )
 
 
 def _is_relative(name: str) -> bool:

@@ -54,7 +54,7 @@ def download_model_files(
         except ResourceError as error:
             if not is_usable(commit):
                 raise
-            report_fallback(commit, error)
+            report_fallback(f"{field}: {model_id}", commit, error)
     return get_directory(commit)
 
 

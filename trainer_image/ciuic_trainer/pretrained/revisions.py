@@ -49,7 +49,7 @@ def resolve_commit(
     except ResourceError as error:
         if not has_fallback or isinstance(error, UnknownRevisionError):
             raise
-        report_fallback(known, error)
+        report_fallback(label, known, error)
         return Resolution(known, is_from_cache=True)
     if commit not in (known, revision):
         with suppress(OSError):  # The cache may be read-only.
@@ -58,8 +58,9 @@ def resolve_commit(
     return Resolution(commit, is_from_cache=False)
 
 
-def report_fallback(commit: str, error: ResourceError) -> None:
-    print(f"using the cached commit {commit} after this error: {error}", file=sys.stderr, flush=True)
+def report_fallback(label: str, commit: str, error: ResourceError) -> None:
+    cause = " ".join(str(error.__cause__ or error).removeprefix(f"{label}: ").split())  # No remedy is needed.
+    print(f"{label}: using the cached commit {commit} ({cause})", file=sys.stderr, flush=True)
 
 
 def _call_with_deadline(label: str, fetch: Callable[[], str], seconds: float) -> str:

@@ -12,7 +12,8 @@ from huggingface_hub import constants, hf_hub_download, snapshot_download
 from huggingface_hub.utils import _http, httpx
 
 from ciuic_api.training.model import Model
-from ciuic_trainer.errors import ResourceError
+from ciuic_trainer.errors import ConfigurationError, ResourceError
+from ciuic_trainer.preparation.hub_datasets import require_same_dataset
 from ciuic_trainer.pretrained import hub, hugging_face, revisions
 from ciuic_trainer.pretrained.model_files import has_essential_files
 from ciuic_trainer.pretrained.source import ModelReader
@@ -143,6 +144,17 @@ def test_a_dataset_needs_its_listing_and_every_selected_file(
         read_dataset("org/x")
     with pytest.raises(ResourceError, match=r"train-1\.jsonl|503"):
         hub.download_dataset_files("org/x", commit, DATA[:2], lambda: None)
+
+
+def test_pods_must_not_train_on_different_commits(monkeypatch: pytest.MonkeyPatch) -> None:
+    def gather(digests: list[str], digest: str) -> None:
+        digests[:] = digest, "newer"
+
+    monkeypatch.setattr("torch.distributed.get_world_size", lambda: 2)
+    monkeypatch.setattr("torch.distributed.all_gather_object", gather)
+    require_same_dataset("org/x", "newer")
+    with pytest.raises(ConfigurationError, match=r"different commits of org/x.*`revision`"):
+        require_same_dataset("org/x", "cached")
 
 
 def test_the_cache_of_modelscope_needs_no_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
