@@ -7,6 +7,7 @@ import importlib
 import os
 import random
 import re
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -16,6 +17,7 @@ import torch
 import torch.distributed
 import torch.utils.deterministic
 
+from ciuic.ipc import processes
 from ciuic.ipc.rank_env import RankEnv
 from ciuic.system import cgroup_memory
 from ciuic.system.cgroup_cpu import count_usable_cpus
@@ -113,6 +115,17 @@ def open_device(env: RankEnv, *, deterministic: bool) -> Device:
     device = Device(torch.device(vendor.device, env.local_rank), module, vendor.backend)
     require_kernels(device, is_local=env.is_local)
     return device
+
+
+def report_gpu(env: RankEnv, device: Device) -> None:
+    """Tell the agent of a local run which NVIDIA GPU to watch. CUDA puts the fastest GPU first, and NVML does not."""
+    if not env.is_local or device.torch.type != "cuda" or torch.version.cuda is None:
+        return
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    entry = visible.split(",")[env.local_rank].strip() if visible else ""
+    gpu = entry if entry.startswith("MIG-") else device.get_nvml_uuid()
+    with suppress(OSError):  # Training does not depend on it.
+        processes.publish(env.attempt_dir, worker=processes.Worker(local_rank=env.local_rank), gpus=(gpu,))
 
 
 def require_kernels(device: Device, *, is_local: bool) -> None:

@@ -92,6 +92,7 @@ from ciuic_trainer.optim.dynamic_accumulation import (
 from ciuic_trainer.optim.guards import advance_past_skips, apply_rollbacks, classify_step, reset_spike_baseline
 from ciuic_trainer.optim.param_groups import LearningRates, set_learning_rates
 from ciuic_trainer.optim.reduce_on_plateau import PlateauState, observe_loss, reset_loss_history
+from ciuic_trainer.preparation.hub_datasets import require_same_dataset
 from ciuic_trainer.preparation.job_data import JobData, open_validation_data
 from ciuic_trainer.pretrained.source import RankModelReader, resolve_model, resolve_new_model
 from ciuic_trainer.pretrained.stop_token import require_trained_stop_token
@@ -100,6 +101,7 @@ from ciuic_trainer.rank_setup import (
     join_process_group,
     measure_available_memory,
     open_device,
+    report_gpu,
     seed_everything,
 )
 
@@ -149,6 +151,7 @@ class Trainer:
         self.stop_requested = stop_requested
 
         self.device = open_device(env, deterministic=training.deterministic)
+        report_gpu(env, self.device)
         join_process_group(env, self.device)
         self.spec = training
         restored = read_run_metadata(env, env.restore) if env.restore else None
@@ -299,6 +302,9 @@ class Trainer:
         model_dir = self.pretrained.directory if self.pretrained else None
         self.data = JobData(training, model_dir, self.env, self.log.info, restored.data_paths if restored else ())
         self.sources = self.data.sources
+        for source, files in zip(training.data.all_sources(), self.sources, strict=True):
+            if source.is_on_hub():
+                require_same_dataset(source.path, files.manifest.digest())
         if restored is None:
             self.defaults = choose_defaults(training, self.sources, world_size)
             training = unresolved.resolve(world_size, self.defaults)

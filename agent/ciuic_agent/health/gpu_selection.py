@@ -62,7 +62,7 @@ def list_instance_ids(gpu: Gpu) -> list[int]:
 
 
 class GuestGpus:
-    """The GPUs of a guest. A command may choose any of the machine's, so its workers report which ones they use."""
+    """The GPUs of a guest. Its ranks report which ones they use. Until then, only those that are certain count."""
 
     def __init__(self, config: AgentConfig, environ: Mapping[str, str], read_used: Callable[[], list[str]]) -> None:
         self._config = config
@@ -74,15 +74,29 @@ class GuestGpus:
 
     def find(self) -> list[Gpu]:
         used = self._read_used()
-        if not set(used) <= set(self._used):
+        # A rank of the trainer may be unable to report because its GPU is broken.
+        is_partial = not self._config.command and len(used) < len(self._gpus or ())
+        if not is_partial and not set(used) <= set(self._used):
             self._used = used
             self._gpus = list_visible_gpus({"CUDA_VISIBLE_DEVICES": ",".join(used)})
             logger.info("watching GPUs %s, which the ranks use", [gpu.number for gpu in self._gpus])
         if self._gpus is None:
             gpus = list_visible_gpus(self._environ)
             is_known = not self._config.command or len(gpus) == 1 or "CUDA_VISIBLE_DEVICES" in self._environ
+            is_known = is_known and _agrees_with_cuda(self._environ, self._config.ranks_per_node)
             self._gpus = gpus[: self._config.ranks_per_node] if is_known else []
         return self._gpus
+
+
+def _agrees_with_cuda(environ: Mapping[str, str], count: int) -> bool:
+    """Return whether CUDA selects the same `count` GPUs as NVML. By default, only CUDA puts faster models first."""
+    gpus = list_visible_gpus({})
+    return (
+        len({gpu.name for gpu in gpus if gpu.name}) <= 1
+        or count >= len(gpus)
+        or environ.get("CUDA_DEVICE_ORDER") == "PCI_BUS_ID"
+        or environ.get("CUDA_VISIBLE_DEVICES", "").startswith(("GPU-", "MIG-"))
+    )
 
 
 def _select_gpus(gpus: list[Gpu], entries: list[str]) -> list[Gpu]:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from ciuic.ipc import fault_injection, messages
 from ciuic.ipc.attempt_directory import Fact
-from ciuic.ipc.processes import ProcessRecord, read_workers
+from ciuic.ipc.processes import ProcessRecord, read_used_gpus, read_workers
 from ciuic.ipc.progress import Activity, Progress, ProgressReader
 from ciuic.protocol.records import Rollback
 from ciuic.system import cgroup_memory, procfs
@@ -468,8 +468,7 @@ class RankGroup:
 
     def read_used_gpus(self) -> list[str]:
         """Return the GPUs that the workers have reported, in the order of their ranks. Any thread may call this."""
-        workers = read_workers(self._attempt_dir)
-        return list(dict.fromkeys(gpu for rank in sorted(workers) for gpu in workers[rank].gpus))
+        return read_used_gpus(self._attempt_dir)
 
     def _read_running_workers(self) -> dict[int, ProcessRecord]:
         """Return the running processes that the startup hook has registered, keyed by global rank."""

@@ -207,6 +207,15 @@ def read_workers(directory: Path) -> dict[int, ProcessRecord]:
     return {local_rank: record for local_rank, record in holders.items() if record.worker.evidence}
 
 
+def read_used_gpus(directory: Path) -> list[str]:
+    """Return the GPUs that the workers have reported, in the order of their ranks."""
+    # The ranks of the built-in trainer do not register, because the agent starts them itself.
+    workers = read_workers(directory) or {
+        record.worker.local_rank: record for record in read_records(directory) if record.gpus
+    }
+    return list(dict.fromkeys(gpu for rank in sorted(workers) for gpu in workers[rank].gpus))
+
+
 def read_adapters(directory: Path) -> tuple[AdapterUse, ...]:
     """Return the pod's adapters.
 

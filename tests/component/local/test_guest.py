@@ -193,3 +193,15 @@ def test_worker_reports_the_gpu_that_its_script_has_chosen(project: Path) -> Non
         log = run.machine.get_run("job").log
         run.wait_until(lambda job: "watching GPUs" in log.read_text())
         assert "watching GPUs [2]" in log.read_text()
+
+
+@pytest.mark.suite("components")
+def test_trainer_reports_the_gpu_that_cuda_has_chosen(project: Path) -> None:
+    # The simulated CUDA ignores this variable, so its first GPU is not the one that the agent expects.
+    env = simulated_gpus.build_variables(project.parent / "gpus", count=4) | {"CUDA_VISIBLE_DEVICES": "2"}
+    arguments = write_job(project, accelerator="nvidia", training={"steps": 10_000})
+    with start_run(project, *arguments, env=env) as run:
+        run.wait_until(lambda job: job.attempt)
+        log = run.machine.get_run("job").log
+        run.wait_until(lambda job: "watching GPUs" in log.read_text())
+        assert "watching GPUs [0]" in log.read_text()
