@@ -104,7 +104,7 @@ def inject(job: jobs.TrainingJob, case: Case) -> Injection:
         reason=", ".join(dict.fromkeys(item.get("signature", item["reason"]) for item in entries)),
         blamed=first.get("rank", first.get("slot")),
         detected=round(decided_at - injected_at, 3),
-        running=round(last_failed_at + sum(stages[:6]) - decided_at, 3),
+        running=round(last_failed_at + sum(stages[:-1]) - decided_at, 3),
         next_step=round(last_failed_at + sum(stages) - injected_at, 3),
         lost_steps=sum(int(item.get("lostSteps", 0)) for item in entries),
         tier=entries[-1].get("tier", ""),

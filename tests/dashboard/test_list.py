@@ -1,6 +1,7 @@
 """Tests the list, the deleted jobs and the comparison in Chromium, with 40 jobs."""
 
 import re
+import shlex
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -11,8 +12,9 @@ from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.directory import DirectoryStore
 from deepseekjob.cluster.kube import JOBS
 from deepseekjob.errors import ClientError
+from tests.dashboard.layout import check_widths
 from tests.support.fakes import crowded_cluster
-from tests.support.fakes.sample_cluster import POD_SECRET, SampleCluster, attach_store
+from tests.support.fakes.sample_cluster import POD_SECRET, SampleCluster, attach_store, stamp
 
 pytestmark = pytest.mark.suite("pods")
 
@@ -46,9 +48,10 @@ def test_jobs_that_need_a_person_come_first_and_counts_filter(page: Page, root: 
     assert names.all_inner_texts()[: len(ATTENTION)] == ATTENTION
     page.get_by_role("button", name="Needs attention 7").click()
     expect(names).to_have_text(ATTENTION)
-    page.get_by_role("button", name="Waiting 14").click()
-    expect(names.first).to_have_text("a-queued")
-    page.get_by_role("button", name="Waiting 14").click()
+    page.get_by_role("button", name="Waiting 1").click()
+    expect(names).to_have_text(["a-queued"])
+    expect(page.get_by_role("button", name="Suspended 13")).to_be_visible()
+    page.get_by_role("button", name="Waiting 1").click()
     expect(names).to_have_count(40)
     page.get_by_role("link", name="wrong-image").click()
     expect(page.locator(".banner.bad")).to_be_visible()
@@ -144,3 +147,32 @@ def test_nothing_is_cut_off_on_a_phone(page: Page, root: str, screenshots: Path)
             assert page.evaluate(FIND_CUT_OFF) == [], f"{name}-{language}"
             assert not re.search(r"undefined|\[object|null|false", page.inner_text("body"))
             page.click("#language")
+
+
+def test_focus_stays_with_its_job_when_the_list_changes(page: Page, root: str, cluster: SampleCluster) -> None:
+    page.get_by_role("link", name="seed-2").focus()
+    warning = {"reason": "Diverged", "since": stamp(cluster.now), "cause": "The loss is NaN."}
+    crowded_cluster.add_job(cluster, "a-new", {"state": "Complete", "reason": "Completed", "warnings": [warning]})
+    expect(page.get_by_role("button", name="Needs attention 8")).to_be_visible()
+    expect(page.get_by_role("link", name="seed-2")).to_be_focused()
+
+
+def test_job_links_to_the_jobs_that_it_waits_for_and_keeps_the_lines_of_its_command(
+    page: Page, root: str, cluster: SampleCluster, screenshots: Path
+) -> None:
+    outcomes = {"seed-1": "Pending", "seed-2": "Succeeded", "seed-3": "Pending"}
+    earlier = [
+        {"name": name, "uid": name, "createdAt": stamp(cluster.now), "address": "s3://a/b/", "outcome": outcome}
+        for name, outcome in outcomes.items()
+    ]
+    script = 'set -e\npython merge.py --name "all seeds"\npython evaluate.py\npython report.py'
+    status = {"state": "Pending", "reason": "WaitingForJob", "message": "Waiting.", "earlierJobs": earlier}
+    crowded_cluster.add_job(cluster, "merge", status, command=["bash", "-c", script, "it's"])
+    page.goto(f"{root}jobs/research/merge")
+    expect(page.locator("#awaited a")).to_have_text(["seed-1", "seed-3"])
+    command = page.locator(".facts code").first
+    assert shlex.split(command.inner_text()) == ["bash", "-c", script, "it's"]
+    assert command.evaluate("(element) => element.scrollHeight <= element.clientHeight")
+    check_widths(page, screenshots, "awaited")
+    page.get_by_role("link", name="seed-3").click()
+    expect(page.locator("h1")).to_have_text("seed-3")

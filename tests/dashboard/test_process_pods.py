@@ -45,6 +45,18 @@ while not (directory / "finish").exists():
 (directory / "output" / "model").write_text(label)
 """
 """A later attempt resumes from step 8."""
+STARTS_OVER = """
+import os, pathlib, time
+from ciuic import progress
+
+for step in range(1, 9):
+    time.sleep(0.4)
+    progress.step(step, loss=1 / step)
+output = pathlib.Path(os.environ["TEST_DIRECTORY"], "output")
+output.mkdir(exist_ok=True)
+(output / "model").write_text(os.environ["CIUIC_ATTEMPT"])
+raise RuntimeError("It fails each time.")
+"""
 
 
 @pytest.fixture
@@ -99,13 +111,14 @@ def start_script(job, s3, store, run_async, tmp_path, work):
     """Return a function that applies the job and runs its pods. The pods of an earlier call are lost."""
     with ExitStack() as running:
 
-        def start(label, **spec):
+        def start(label, script=SCRIPT, **spec):
             running.close()
             job.kubectl("delete", "pods", "--all", "--grace-period=0", "--force")
             (tmp_path / label).mkdir()
             pods = Pods(job, tmp_path / label, s3.environment() | {"TEST_DIRECTORY": str(work)}, None)
-            command = [sys.executable, "-u", "-c", SCRIPT, label]
-            job.apply(nodes=1, command=command, checkpoint=store | {"directory": str(work / "output")}, **spec)
+            command = [sys.executable, "-u", "-c", script, label]
+            spec.setdefault("checkpoint", store | {"directory": str(work / "output")})
+            job.apply(nodes=1, command=command, **spec)
             running.callback(pods.stop)
             running.callback(lambda: run_async(asyncio.sleep(0)).result(GUARD_SECONDS))  # The cancellation comes first.
             running.callback(run_async(pods.run()).cancel)
@@ -223,3 +236,27 @@ def test_job_names_the_job_that_it_waits_for(page, root, job, store, screenshots
         page.goto(f"{root}jobs/{job.namespace}/{name}")
         expect(page.locator(banner, has_text="Job")).to_be_visible()
         check_widths(page, screenshots, name)
+
+
+@pytest.mark.parametrize(("code", "state"), [(0, "Complete"), (3, "Failed")])
+def test_job_that_only_prints_offers_no_download(page, root, job, store, start_script, screenshots, code, state):
+    watchdog = {"exitCodeRules": [{"codes": [3], "action": "Fail"}]}
+    start_script("only", script=f"print('Hello.'); raise SystemExit({code})", checkpoint=store, watchdog=watchdog)
+    page.goto(f"{root}jobs/{job.namespace}/{LONG_NAME}")
+    expect(page.locator(".heading .pill")).to_have_text(state)
+    expect(page.locator("#download")).to_contain_text("has stored no files")
+    expect(page.locator("#download .command")).to_have_count(0)
+    check_widths(page, screenshots, f"no-files-{code}")
+
+
+def test_script_that_starts_over_shows_only_its_own_steps(page, root, job, start_script, screenshots):
+    start_script("only", script=STARTS_OVER)
+    wait_until("the third attempt has failed", lambda: job.status().get("restarts", {}).get("total") == 3)
+    page.goto(f"{root}jobs/{job.namespace}/{LONG_NAME}")
+    expect(page.locator(".stat", has_text="Stored checkpoint")).to_contain_text("checkpoint 10")
+    expect(page.locator(".stat", has_text="Stored checkpoint").locator(".value")).to_have_text("step 8")
+    expect(page.locator(".card", has_text="Lost time")).to_contain_text("Backoff")
+    check_widths(page, screenshots, "starts-over")
+    page.goto(f"{root}jobs/{job.namespace}/{LONG_NAME}/failures/1")
+    expect(page.locator(".steps")).to_contain_text("failed again")
+    check_widths(page, screenshots, "starts-over-failure")

@@ -55,7 +55,7 @@ from ciuic_agent.saves.watch.found_files import FoundFiles
 from ciuic_agent.saves.watch.watcher import Watcher
 from ciuic_api.names import SPARE
 from ciuic_api.wire.agent_config import AgentConfig
-from ciuic_api.wire.messages import CheckpointUse, Directive
+from ciuic_api.wire.messages import MAX_SCRIPT_STEPS, CheckpointUse, Directive
 from ciuic_store.backends.base import StoreError
 from ciuic_store.backends.transfers import TransferCanceledError
 from ciuic_store.chunks import ChunkWriter
@@ -143,6 +143,7 @@ class ScriptSource(CheckpointSource):
         self._uploaded: CheckpointPart | None = None
         self._uploaded_batches: tuple[BatchDigest, ...] = ()
         self._room_findings: tuple[Finding, ...] | None = None
+        self._has_outputs = False
 
     def _take_slot(self, slot: int, inputs: Mapping[str, str]) -> None:
         self._disk = disk = Disk(self._config, slot, inputs, self._own_directories[0] / "files")
@@ -182,6 +183,7 @@ class ScriptSource(CheckpointSource):
         self.handle_ranks_exited(Ending.KILLED)
         if attempt is not None:
             attempt.finish()
+            self._has_outputs |= attempt.final_update is not None and not attempt.has_left_nothing
         if attempt is not None and attempt is self.last_started:
             self._offer_final_update(attempt.watcher)
         if collector is not None:
@@ -385,7 +387,14 @@ class ScriptSource(CheckpointSource):
             findings.append(Finding(cause, "See the log of the pod, and copy the files before the pod is deleted."))
         is_stored = self._repository is None or (attempt.finished_token is not None and attempt.final_update is None)
         has_stored_results = attempt.watcher.has_finished and is_stored and not self.list_missing_results()
-        return replace(attempt.use, findings=tuple(findings), has_stored_results=has_stored_results)
+        parts = [local.part for local in self.staging.parts.values()]
+        return replace(
+            attempt.use,
+            findings=tuple(findings),
+            has_stored_results=has_stored_results,
+            has_outputs=self._has_outputs,
+            script_steps=_list_script_steps([*parts, newest] if newest else parts),
+        )
 
     # --- Uploads ---
 
@@ -553,6 +562,7 @@ class ScriptSource(CheckpointSource):
         finally:
             writer.mark = ""
         self._repository.updates.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)
+        self._has_outputs |= bool(stored.files)
         self._stored_files = _list_versions(stored)
         used = stored.list_chunks().keys()
         if update is attempt.final_update:
@@ -589,6 +599,15 @@ class ScriptSource(CheckpointSource):
                 plan = build_plan(self._config, fetcher, fetcher.read_parts(), watcher.slot)
                 with self._disk.access():
                     self._room_findings = plan.check_room(self._disk.measure_free_bytes())
+
+
+def _list_script_steps(parts: Sequence[CheckpointPart]) -> dict[int, int]:
+    """Return the script's own step for the number of each of the newest parts, if that number is higher."""
+    steps = {}
+    for part in sorted(parts, key=lambda part: part.checkpoint)[-MAX_SCRIPT_STEPS:]:
+        if part.excess_steps and part.script_step is not None and 0 <= part.script_step < part.checkpoint.step:
+            steps[part.checkpoint.step] = part.script_step
+    return steps
 
 
 def _list_versions(part: CheckpointPart) -> tuple[object, ...]:

@@ -6,7 +6,7 @@ from pydantic import Field
 
 from ciuic_api.schema import Schema
 
-STAGES = ("detect", "decide", "kill", "pods", "restore", "start", "first_step")
+STAGES = ("detect", "decide", "kill", "backoff", "pods", "restore", "start", "first_step")
 """A recovery passes through these stages in order. Each stage starts when the previous one ends."""
 
 
@@ -21,6 +21,8 @@ class Stages(Schema):
     """Time until the operator decided to restart. For a hang, this includes collecting and analyzing stack traces."""
     kill: int | None = None
     """Time until all ranks of the failed attempt had exited in the remaining pods."""
+    backoff: int | None = None
+    """Time until the restart policy allowed the next start. Absent if it required no wait."""
     pods: int | None = None
     """Time until all pods were ready, a checkpoint was selected, and the agents were instructed to start the ranks."""
     restore: int | None = None
@@ -56,6 +58,8 @@ class Goodput(Schema):
     """The pauses of this attempt's saves that have been subtracted from that time."""
     stalled_milliseconds: int = 0
     """The total duration of the stalls that have ended without a restart."""
+    repeated_milliseconds: int = 0
+    """The total time of the steps that were lost."""
     resumed_at_milliseconds: int | None = None
     """The elapsed time at which the ranks started after a suspension. Absent once they have completed a step."""
     resume_milliseconds: int = 0
@@ -67,3 +71,14 @@ class Goodput(Schema):
     """Progress samples: the first two, two per 10 minutes of the last hour, and the latest ones. Values between samples
     are interpolated linearly.
     """
+
+    @property
+    def first_step_mark(self) -> ProgressMark:
+        """The sample after which productive time begins. A script may count its steps from any number."""
+        return next((mark for mark in reversed(self.marks) if not mark.productive_milliseconds), self.marks[0])
+
+    @property
+    def step_milliseconds(self) -> float:
+        """The mean duration of the steps that were not lost, or 0 if it is unknown."""
+        last = self.marks[-1]
+        return last.productive_milliseconds / max(1, last.step - self.first_step_mark.step)

@@ -73,13 +73,20 @@ INACTIVE_STATES = (*TERMINAL, State.SUSPENDING, State.SUSPENDED)
 
 class ObservedCheckpoint(Schema):
     step: int
-    """The training step at which the checkpoint was written."""
+    """The number of the checkpoint. It is the training step at which it was written, unless `scriptStep` is set."""
     attempt: int
     """The attempt that wrote the checkpoint."""
     tier: Tier
     """The storage tier of the checkpoint: Memory, Directory, Store, or Automatic for an automatic save in the pods."""
     at: str
     """When the operator first observed the checkpoint, in RFC 3339 format."""
+    script_step: int | None = None
+    """The step that the script had reached, if it is lower than `step`. A script that starts over repeats its steps,
+    but each of its checkpoints needs a higher number than the last."""
+
+    @property
+    def trained_step(self) -> int:
+        return self.step if self.script_step is None else self.script_step
 
 
 class StoreUsage(Schema):
@@ -515,6 +522,8 @@ class InternalState(Schema):
     """The counted failures of init containers and agents since the ranks were last started."""
     has_trained: bool = False
     """Whether this job has ever completed a step or a save."""
+    has_outputs: bool | None = None
+    """Whether any attempt of a command has left a file for the store. Absent while that is unknown."""
     capacity_wait: CapacityWait | None = None
     release: Release | None = None
     repairs: Annotated[tuple[Repair, ...], Truncated(MAX_REPAIRS)] = ()
@@ -689,6 +698,16 @@ class JobStatus(TrainingProgress, CheckpointStatus, InternalState):
     def observed_step(self) -> int | None:
         """The step, unless only the log names it."""
         return None if Figure.STEP in self.from_log else self.step
+
+    @property
+    def restored_step(self) -> int | None:
+        """The step that training had reached in the restored checkpoint, or None if none was restored."""
+        if self.restored is None:
+            return None
+        for known in filter(None, (self.last_checkpoint, self.last_committed)):
+            if CheckpointId(known.step, known.attempt) == self.restored:
+                return known.trained_step
+        return self.restored.step
 
     @property
     def last_failure(self) -> Failure | None:

@@ -13,10 +13,6 @@ MAX_FINDINGS = 4
 DiagnosticsURI = Annotated[str | None, Field(alias="diagnosticsURI"), Truncated(1280)]
 
 
-NO_OUTPUTS = "NoOutputs"
-"""The warning OutputsNotSaved has this finding if the job has stored nothing."""
-
-
 class Problem(Schema):
     """One occurrence of a problem: its cause, its location and its remedy."""
 

@@ -502,6 +502,9 @@ class ScriptCheckpoint(Message, frozen=True, kw_only=True):
     """Whether files have merely changed, and no save was declared or observed."""
 
 
+MAX_SCRIPT_STEPS = 16
+
+
 class CheckpointUse(Message, frozen=True, kw_only=True):
     """Whether a custom script saves and loads the checkpoints that the job manages."""
 
@@ -551,6 +554,10 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """Names the files outside the script's directories that the pod has left out of its results."""
     has_no_outputs: bool = False
     """Whether the script has finished and has left no file in its output directories."""
+    has_outputs: bool = False
+    """Whether any attempt in this pod has left a file for the store."""
+    script_steps: Annotated[dict[Int64, Int64], limit(MAX_SCRIPT_STEPS)] = {}
+    """The script's own step for the number of each recent checkpoint, if that number is higher."""
     has_stored_results: bool = False
     """Whether the pod's ranks have succeeded and no file would be lost with it, although other pods may still run."""
 

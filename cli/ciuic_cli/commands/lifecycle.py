@@ -138,7 +138,7 @@ def describe_saved(job: JobSummary) -> str:
         return f"Its newest checkpoint is {job.last_checkpoint.step:,}, where its command has saved it."
     if job.last_committed is None:
         return "No checkpoint of it is known to be in the store."
-    return f"Its newest known checkpoint in the store is from step {job.last_committed.step:,}."
+    return f"Its newest known checkpoint in the store is from step {job.last_committed.trained_step:,}."
 
 
 def resume_jobs(names: JobNames = None, selector: Selector = "", *, cluster_options: ClusterOptions) -> None:

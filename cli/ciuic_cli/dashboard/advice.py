@@ -12,7 +12,7 @@ from deepseekjob.cluster.job_summary import JobSummary, may_have_outputs
 from deepseekjob.cluster.kube import Json
 from deepseekjob.cluster.location import RunLocation
 
-from .incidents import IncidentState, find_outcome
+from .incidents import IncidentState, find_outcome, has_failed_again
 
 
 def suggest_for_job(job: JobSummary, options: str) -> dict[str, Json]:
@@ -24,8 +24,10 @@ def suggest_for_job(job: JobSummary, options: str) -> dict[str, Json]:
 
 def suggest_download(job: JobSummary, options: str) -> Json | None:
     """Return the command that fetches what a job has left in its store, once the job has ended or was stopped."""
-    if job.state not in (*TERMINAL, State.SUSPENDED) or not may_have_outputs(job):
+    if job.state not in (*TERMINAL, State.SUSPENDED) or job.attempt < 1:
         return None
+    if not may_have_outputs(job):
+        return {"kind": "nothing"}
     if job.capabilities.has_managed_loop and job.results_uri is None:
         return _build_download("checkpoint", job.namespace, job.name, options) if job.last_committed else None
     return _build_download("files", job.namespace, job.name, options)
@@ -65,8 +67,14 @@ def suggest_for_incident(
     steps: list[Json | None] = [{"kind": outcome}]
     if outcome is IncidentState.STALLED:
         steps.append({"kind": "restart", "command": f"kubectl deepseek restart {job.name} {target}"})
+    if outcome is IncidentState.RECOVERED and has_failed_again(incident, job):
+        steps[0] = {"kind": "failedAgain"}
+    elif outcome is IncidentState.RECOVERED and job.state == State.FAILED:
+        steps[0] = {"kind": "recoveredOnce"}
     if outcome is IncidentState.FATAL and job.reason != incident.reason:
         steps.append(_build_step("fix", job, job.reason, options, node, incident.rank))
+    elif outcome is not IncidentState.FATAL and job.state == State.FAILED:
+        steps.append({"kind": "failed", "reason": job.reason, "command": job.suggest_command(options=options)})
     on_node = sum(each.problem.get("node") == node and each.is_failure for each in incidents)
     # Failures on the only node of a job say nothing about that node.
     has_other_nodes = ranks is not None and any(pod.node not in (None, node) for pod in ranks.pods)

@@ -7,8 +7,8 @@ from ciuic_api.reasons import Reason
 from ciuic_api.status.job import TERMINAL, State
 from deepseekjob.cluster.job_summary import JobSummary
 
-RECENT_FAILURE = timedelta(days=1)
-"""An older failure has probably been seen, and would hide the new ones."""
+RECENT_END = timedelta(days=1)
+"""The problem of a job that has ended earlier has probably been seen, and would hide the new ones."""
 
 
 class Urgency(enum.IntEnum):
@@ -20,7 +20,9 @@ class Urgency(enum.IntEnum):
     """The job restarts or has a warning."""
     RUNNING = 2
     WAITING = 3
-    FINISHED = 4
+    SUSPENDED = 4
+    """A user has stopped the job."""
+    FINISHED = 5
 
     @property
     def group(self) -> str:
@@ -29,16 +31,19 @@ class Urgency(enum.IntEnum):
 
 
 def rate_urgency(job: JobSummary, now: datetime) -> Urgency:
-    if job.state == State.COMPLETE:
-        return Urgency.FINISHED
-    if job.state == State.FAILED:
-        failed_at = job.completion_time or job.state_since
-        is_old = failed_at is not None and now - datetime.fromisoformat(failed_at) > RECENT_FAILURE
-        return Urgency.FINISHED if is_old else Urgency.STOPPED
+    if job.state in TERMINAL:
+        ended_at = job.completion_time or job.state_since
+        if ended_at is not None and now - datetime.fromisoformat(ended_at) > RECENT_END:
+            return Urgency.FINISHED
+        if job.state == State.FAILED:
+            return Urgency.STOPPED
+        return Urgency.TROUBLED if job.other_warnings else Urgency.FINISHED
     if job.reason == Reason.NO_PROGRESS or is_blocked(job):
         return Urgency.STOPPED
     if job.other_warnings or (job.state == State.RESTARTING and job.reason != Reason.QUEUED):
         return Urgency.TROUBLED
+    if job.reason == Reason.SUSPENDED:
+        return Urgency.SUSPENDED
     return Urgency.RUNNING if job.state == State.RUNNING else Urgency.WAITING
 
 

@@ -21,6 +21,8 @@ class IncidentState(enum.StrEnum):
     RECOVERED = "recovered"
     INTERRUPTED = "interrupted"
     """Another failure or a suspension came before the next step."""
+    UNFINISHED = "unfinished"
+    """The job failed before the next step without another failure, for example at its time limit."""
     FATAL = "fatal"
 
 
@@ -35,7 +37,14 @@ def find_outcome(incident: Incident, job: JobSummary) -> IncidentState:
         return IncidentState.FATAL
     if job.attempt == incident.attempt + 1 and not job.is_finished and job.state != State.SUSPENDED:
         return IncidentState.RECOVERING
+    if job.state == State.FAILED and job.previous_attempt == incident.attempt and not has_failed_again(incident, job):
+        return IncidentState.UNFINISHED
     return IncidentState.INTERRUPTED
+
+
+def has_failed_again(incident: Incident, job: JobSummary) -> bool:
+    """Return whether a later attempt has had a failure. Drains and requested restarts do not count."""
+    return any(each.attempt > incident.attempt and each.counts_toward_limit for each in job.failure_history)
 
 
 def get_stage_seconds(incident: Incident) -> dict[str, float]:
@@ -65,10 +74,11 @@ def describe_incident(incident: Incident, job: JobSummary) -> Json:
 def _find_resumed_step(failure: Json, job: JobSummary) -> int | None:
     """Return the step from which training continued. A restored checkpoint alone does not show that for a script."""
     resume = failure.get("resume") or {}
-    is_certain = job.capabilities.has_managed_loop or (resume.get("outcome") in CONTINUED and not job.counts_saves)
     step: int | None = resume.get("step")
-    if "step" not in resume and is_certain:
-        step = (failure.get("restored") or {}).get("step")
-    if step is None and "lostSteps" in failure:  # The script's first step has shown where it continued.
+    is_exact = job.capabilities.has_managed_loop
+    if step is None and "lostSteps" in failure and not (is_exact and "restored" in failure):
+        # The script's first step has shown where it continued.
         step = max(0, failure.get("step", 0) - failure["lostSteps"])
+    if step is None and (is_exact or (resume.get("outcome") in CONTINUED and not job.counts_saves)):
+        step = (failure.get("restored") or {}).get("step")
     return step

@@ -13,15 +13,13 @@ from .incidents import get_stage_seconds
 STAGES_BY_CAUSE = {
     "detection": ("detect", "decide"),
     "replacement": ("kill", "pods"),
+    "backoff": ("backoff",),
     "restart": ("restore", "start", "first_step"),
 }
 
 
 def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetime) -> dict[str, float] | None:
-    """Return seconds by cause, which add up to the elapsed time of the ETTR. Return None if it was not measured.
-
-    The time of repeated steps is estimated from the mean step time.
-    """
+    """Return seconds by cause, which add up to the elapsed time of the ETTR. Return None if it was not measured."""
     goodput = job.goodput
     if goodput is None or len(goodput.marks) < 2 or job.ettr is None:
         return None
@@ -41,7 +39,8 @@ def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetim
         causes[cause] = sum(seconds.get(name, 0.0) for seconds in stages for name in names)
     causes["restart"] += goodput.resume_milliseconds / 1000
     causes["stalls"] = goodput.stalled_milliseconds / 1000
-    causes["repeated"] = job.lost_steps * measure_step_seconds(job)
+    # A stored status may have only the number of the lost steps.
+    causes["repeated"] = (goodput.repeated_milliseconds or job.lost_steps * goodput.step_milliseconds) / 1000
     # The causes overlap if the job failed before its first step. None may exceed the time that is left.
     remaining = elapsed - productive
     for cause, seconds in causes.items():
@@ -52,11 +51,3 @@ def break_down_time(job: JobSummary, incidents: Iterable[Incident], now: datetim
     else:
         causes["ongoing"] = remaining
     return {"productive": productive, **causes}
-
-
-def measure_step_seconds(job: JobSummary) -> float:
-    """Return the mean duration of the job's steps, or 0 if it is unknown."""
-    if job.goodput is None or not job.goodput.marks:
-        return 0.0
-    first, last = job.goodput.marks[0], job.goodput.marks[-1]
-    return last.productive_milliseconds / 1000 / max(1, last.step - first.step)

@@ -174,6 +174,10 @@ def _serialize_history(history: History) -> Json:
     }
     for sample in lists["samples"]:
         sample |= {f"values.{name}": value for name, value in sample.pop("values").items()}
+    first_steps = {sample.attempt: sample.step for sample in reversed(history.samples)}
+    for start in lists["attempts"]:  # A script may start over, although a checkpoint was restored.
+        if start["restored_step"] and start["attempt"] in first_steps:
+            start["restored_step"] = max(0, min(start["restored_step"], first_steps[start["attempt"]] - 1))
     for sample in lists["gpus"]:
         sample |= sample.pop("summaries")
     return lists
@@ -194,6 +198,7 @@ def serialize_job(job: JobSummary) -> Json:
         "other_warnings": warnings,
         "is_blocked": is_blocked(job),
         "retry_time": job.retry_time,
+        "restarts_toward_limit": job.restarts_toward_limit,
         "is_problem_past": _is_problem_past(job),
     }
 

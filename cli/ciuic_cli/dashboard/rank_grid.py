@@ -17,7 +17,6 @@ from deepseekjob.cluster.job_summary import JobSummary
 from deepseekjob.cluster.kube import Json
 
 from .incidents import IncidentState, find_outcome
-from .lost_time import measure_step_seconds
 
 STRAGGLER_RATIO = 1.3
 SILENT_SECONDS = 10
@@ -49,7 +48,8 @@ def build_rank_grid(table: RankTable, job: JobSummary, incidents: Sequence[Incid
     is_stalled = job.reason == Reason.NO_PROGRESS
     has_logged = bool(job.from_log) and not job.observed_step and job.state == State.RUNNING
     conditions = Counter(map(_get_condition, rows))
-    idle_limit_seconds = max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * measure_step_seconds(job))
+    step_seconds = job.goodput.step_milliseconds / 1000 if job.goodput else 0.0
+    idle_limit_seconds = max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * step_seconds)
     highest_step = max((row.step for row in rows), default=0)
     suspect = None
     if incidents and find_outcome(incidents[-1], job) in UNRESOLVED:

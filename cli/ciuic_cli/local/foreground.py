@@ -167,7 +167,7 @@ def _report_end(runner: Runner, run: Run, signals: list[int]) -> int:
         return 0
     next_time = "It has no checkpoint, so the same command starts it again."
     if job.last_committed is not None:
-        next_time = f"Step {job.last_committed.step} is saved. To continue, repeat the command."
+        next_time = f"Step {job.last_committed.trained_step} is saved. To continue, repeat the command."
     if job.state != State.FAILED:
         print_hint(f"Run {job.name} was stopped. {next_time}", style="magenta")
         return -signals[0] if signals else 128 + signal.SIGTERM

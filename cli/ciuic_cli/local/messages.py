@@ -164,7 +164,7 @@ def _describe_restart(world: World, status: JobStatus) -> str:
     has_automatic_save = any(report.automatic_checkpoints for report in world.attempt_reports)
     has_step = has_automatic_save or (use.newest is not None and not use.newest.is_mirrored and use.newest.step)
     if has_step and is_checkpoint_kept and status.last_checkpoint is not None:
-        text += f" from step {status.last_checkpoint.step}"
+        text += f" from step {status.last_checkpoint.trained_step}"
     elif status.has_trained and find_protection(job, use) is Protection.RESUME_ARGS:
         text += f" with {_join_resume_args(job)}"
     if failure.counts_toward_limit:

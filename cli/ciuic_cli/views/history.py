@@ -167,12 +167,14 @@ def _format_recovery(entry: Failure, job: JobSummary) -> str:
 def _render_stages(history: Sequence[Failure]) -> Table:
     table = create_table(())
     names = {"pods": "prepare"} if is_local.get() else {}
-    for heading in ("#", *(names.get(stage, stage).replace("_", " ").upper() for stage in STAGES), "ALL"):
+    has_backoff = any(entry.stages and entry.stages.backoff for entry in history)
+    stages = [stage for stage in STAGES if stage != "backoff" or has_backoff]
+    for heading in ("#", *(names.get(stage, stage).replace("_", " ").upper() for stage in stages), "ALL"):
         table.add_column(heading, justify="right")
     for number, entry in enumerate(history, 1):
         if entry.stages is None:
             continue
-        times = [getattr(entry.stages, stage) for stage in STAGES]
+        times = [getattr(entry.stages, stage) for stage in stages]
         total = sum(time for time in times if time is not None) if entry.recovered else None
         table.add_row(str(number), *map(_format_seconds, times), Text(_format_seconds(total), "bold"))
     return table

@@ -15,7 +15,7 @@ from ciuic_api.launchers import LaunchMode
 from ciuic_api.names import LABEL_WATCHDOG, SPARE, slot_label
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason, Severity, suggest_run_choices
-from ciuic_api.status.job import AdapterStatus, Failure, ObservedCheckpoint, State
+from ciuic_api.status.job import INACTIVE_STATES, AdapterStatus, Failure, ObservedCheckpoint, State
 from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import RestartPreview, ResumeOutcome, ResumeStatus
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveStatus
@@ -303,7 +303,10 @@ def _list_recovery(job: JobSummary) -> _Rows:
             Text(f"off: hangs and bad nodes are not repaired; add the label {LABEL_WATCHDOG}=true", "yellow"),
         )
     if job.restarts.total:
-        yield "restarts", format_restarts(job.restarts)
+        text = format_restarts(job.restarts)
+        if job.restarts_toward_limit is not None:
+            text += f"; {job.restarts_toward_limit} since the last progress"
+        yield "restarts", text
     if ratio := format_ettr(job.ettr, job.ettr_last_hour):
         text = f"{ratio} of the time was useful training"
         if job.lost_steps:
@@ -320,13 +323,15 @@ def _list_checkpoints(job: JobSummary, now: datetime) -> _Rows:
     newest = job.last_checkpoint
     checkpoints = []
     if newest and newest.tier is not Tier.STORE:
-        checkpoints.append(_format_checkpoint(newest, newest.tier.lower(), now))
+        checkpoints.append(_format_checkpoint(job, newest, newest.tier.lower(), now))
     if job.last_committed:
-        checkpoints.append(_format_checkpoint(job.last_committed, "store", now))
+        checkpoints.append(_format_checkpoint(job, job.last_committed, "store", now))
     if checkpoints:
         yield "checkpoints", _join_with_dots(checkpoints)
-    if job.stored is not None:
+    if job.stored is not None and job.has_outputs is not False:
         yield "stored", f"{format_count(job.stored.count, 'checkpoint')}, {format_bytes(job.stored.size_bytes)}"
+    elif job.has_outputs is False and job.state in INACTIVE_STATES:
+        yield "stored", "no files; to keep one, write it below the working directory or a path in the arguments"
     if job.is_finished:
         return
     if job.unsaved_steps is not None:
@@ -436,8 +441,11 @@ def _join_with_dots(parts: Iterable[str]) -> Text:
     return Text("  ·  ").join(Text(part) for part in parts)
 
 
-def _format_checkpoint(checkpoint: ObservedCheckpoint, tier: str, now: datetime) -> str:
-    return f"step {checkpoint.step} ({tier}), {_format_age(checkpoint.at, now)} ago"
+def _format_checkpoint(job: JobSummary, checkpoint: ObservedCheckpoint, tier: str, now: datetime) -> str:
+    text = f"{'save' if job.counts_saves else 'step'} {checkpoint.trained_step}"
+    if checkpoint.script_step is not None:
+        text += f" as checkpoint {checkpoint.step}"
+    return f"{text} ({tier}), {_format_age(checkpoint.at, now)} ago"
 
 
 def _render_pods(job: JobSummary, now: datetime) -> Table:

@@ -23,7 +23,7 @@ from ciuic_api.names import (
 )
 from ciuic_api.reasons import Alerting, Reason, suggest_command
 from ciuic_api.status.job import TERMINAL, ExclusionReason, Figure, JobStatus, State, flatten_fields
-from ciuic_api.status.problems import NO_OUTPUTS, RETRY_NOT_REQUESTED, SPEC_NOT_APPLIED, JobWarning, Problem
+from ciuic_api.status.problems import RETRY_NOT_REQUESTED, SPEC_NOT_APPLIED, JobWarning, Problem
 from deepseekjob.errors import ClientError
 
 Json = Mapping[str, Any]
@@ -118,6 +118,14 @@ class JobSummary(JobStatus):
         return min(self.goodput.since, self.start_time or self.goodput.since)
 
     @property
+    def restarts_toward_limit(self) -> int | None:
+        """The counted restarts since the last progress, while the job restarts. None if they are all of its
+        restarts."""
+        if self.state == State.RESTARTING and 0 < self.failures_without_progress < self.restarts.total:
+            return self.failures_without_progress
+        return None
+
+    @property
     def other_warnings(self) -> list[JobWarning]:
         """The warnings that still matter, except for one that is also the reason for the job's state."""
         warnings = [warning for warning in self.warnings if warning.reason != self.reason]
@@ -209,7 +217,7 @@ def format_loss(job: JobSummary) -> str:
 def may_have_outputs(job: JobSummary) -> bool:
     """Return False if the job has never started its command, or if all of its pods have reported that it wrote no
     file."""
-    return job.attempt > 0 and not any(NO_OUTPUTS in warning.findings for warning in job.warnings)
+    return job.attempt > 0 and job.has_outputs is not False
 
 
 def find_rank_pod(pods: Iterable[Json], job: JobSummary, rank: int) -> Json:

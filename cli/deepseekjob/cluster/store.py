@@ -24,6 +24,7 @@ from pathlib import Path
 
 from ciuic_api.spec.checkpoint import CHECKPOINT_URI_PATTERN
 from ciuic_api.spec.job_class import read_pinned_class
+from ciuic_api.status.job import INACTIVE_STATES
 from ciuic_api.wire.agent_config import STORE_KEYS
 from ciuic_store.backends.base import Store, StoreError, StoreRejectedError
 from ciuic_store.backends.remote import RemoteStore
@@ -159,7 +160,8 @@ def _open_remotely(cluster: Cluster, location: RunLocation) -> Iterator[Store]:
         alternative = f"If you trust this store, set {location.trust_setting} to use it from this machine"
         if not location.secret_name:
             alternative += " with its own cloud credentials"
-    hint = JOB_POD_HINT if location.job and location.job.get("status", {}).get("attempt") else ""
+    status = (location.job or {}).get("status", {})
+    hint = JOB_POD_HINT if status.get("attempt") and status.get("state") not in INACTIVE_STATES else ""
     try:
         server = StoreServer(cluster, location)
     except ClientError as error:

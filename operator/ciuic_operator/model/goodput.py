@@ -116,7 +116,20 @@ def record_restore(goodput: Goodput, step: int) -> Goodput:
     for mark in goodput.marks:
         kept = {"step": min(mark.step, step), "productive_milliseconds": min(mark.productive_milliseconds, productive)}
         marks.append(mark.model_copy(update=kept))
-    return goodput.model_copy(update={"attempt": 0, "marks": tuple(marks)})
+    repeated = goodput.repeated_milliseconds + max(0, goodput.marks[-1].productive_milliseconds - productive)
+    return goodput.model_copy(update={"attempt": 0, "marks": tuple(marks), "repeated_milliseconds": repeated})
+
+
+def estimate_start_step(goodput: Goodput) -> int | None:
+    """Return the step from which a script has begun to count, or None until the duration of a step is known.
+
+    That is 0 if the steps before its first report fit in the time until then, even if they were twice as fast.
+    """
+    first = goodput.first_step_mark
+    if not goodput.step_milliseconds:
+        return 0 if first.step == 1 else None
+    has_counted_from_zero = first.step * goodput.step_milliseconds <= 2 * first.elapsed_milliseconds
+    return 0 if has_counted_from_zero else max(0, first.step - 1)
 
 
 def count_lost_steps(goodput: Goodput, step: int) -> int:

@@ -2,7 +2,7 @@
 
 import { syncCharts } from "./charts.js";
 import { loadComparison, renderComparison } from "./compare.js";
-import { h, patchChildren } from "./dom.js";
+import { h, patchChildren, rememberFocusedRow } from "./dom.js";
 import { renderFailure } from "./failure.js";
 import { dateTime, t } from "./format.js";
 import { renderArchivedRun, renderJob } from "./job.js";
@@ -144,9 +144,11 @@ function render() {
     h("div", h("strong", t(`error.${state.error.kind}`)), h("p", t("stale", { time: dateTime(state.updatedAt) }))),
   );
   const restoreLogScroll = rememberLogScroll();
+  const restoreFocus = rememberFocusedRow(root);
   const main = h("main", { tabindex: -1 }, h("div.page", outage || renderOperatorBanner()), h("div.page", renderPage()));
   patchChildren(root, h("div", renderHeader(), main));
   restoreLogScroll();
+  restoreFocus();
   syncCharts();
 }
 

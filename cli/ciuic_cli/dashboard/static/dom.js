@@ -21,6 +21,20 @@ export function h(description, ...children) {
 /** Return the text of an element, with spaces between its parts. */
 export const readText = (node) => (node.nodeType === Node.TEXT_NODE ? node.data : [...node.childNodes].map(readText).join(" "));
 
+/** Return a function that gives the focus back to its row of a list, because a patch can fill that row with another job. */
+export function rememberFocusedRow(root) {
+  const listControls = (row) => [...row.querySelectorAll("a, input")];
+  const row = document.activeElement?.closest("tr");
+  const key = row?.querySelector("[data-key]")?.dataset.key;
+  if (key == null) return () => {};
+  const index = listControls(row).indexOf(document.activeElement);
+  return () => {
+    const moved = root.querySelector(`[data-key="${CSS.escape(key)}"]`)?.closest("tr");
+    const controls = moved ? listControls(moved) : [root.querySelector("main")];
+    (controls[index] ?? controls.at(-1)).focus({ preventScroll: true });
+  };
+}
+
 /** Make an element's children equal to those of `wanted`. Reusing nodes preserves focus, selection and scrolling. */
 export function patchChildren(element, wanted) {
   const current = [...element.childNodes];

@@ -6,6 +6,7 @@ import { renderLogBox } from "./logs.js";
 import { OUTCOME_TONES, card, empty, formatRemedy, formatResume, jobLink, pill, prose, recordsNotice, stackedBar, stat, suggestion, sum } from "./widgets.js";
 
 const LIBRARY_FRAME = /^(torch|deepspeed|transformers|accelerate|distributed|nn|runtime|autograd|lib|python3[.\d]*|site-packages|<frozen)\b/;
+const STAGE_COLORS = { detect: 0, decide: 1, kill: 2, backoff: 7, pods: 3, restore: 4, start: 5, first_step: 6 };
 const TRACEBACK = "Traceback (most recent call last):";
 
 function renderFrame(frame) {
@@ -70,9 +71,9 @@ export function renderFailure(data) {
   const { job, incident, attempts, next } = data;
   const position = attempts.indexOf(incident.attempt);
   const neighbor = (offset, key) => attempts[position + offset] != null && h("a", { href: jobLink(job, "failures", attempts[position + offset]) }, t(key));
-  const stages = Object.entries(incident.stages).map(([stage, seconds], index) => [index, t(`stage.${stage}`), seconds]);
+  const stages = Object.entries(incident.stages).map(([stage, seconds]) => [STAGE_COLORS[stage], t(`stage.${stage}`), seconds]);
   const remedy = formatRemedy(incident.outcome === "fatal" ? (job.problem ?? incident) : incident);
-  const steps = next.map((step) => h("li", h("p", t(`next.${step.kind}`, step), step.kind === "fix" && prose(` ${explain(step.reason)}`)), suggestion(step)));
+  const steps = next.map((step) => h("li", h("p", t(`next.${step.kind}`, step), ["fix", "failed"].includes(step.kind) && prose(` ${explain(step.reason)}`)), suggestion(step)));
   return [
     h("div.heading",
       h("h1", incident.reason),

@@ -8,11 +8,11 @@ import { renderRanks } from "./ranks.js";
 import { state } from "./state.js";
 import {
   OUTCOME_TONES, card, command, empty, formatLocation, formatRemedy, formatRetry, isActive, isStalled, jobLink, jobTone, listWarnings, pill, progressBar,
-  formatResume, formatStep, pageLink, prose, recordsNotice, renderRunFacts, stackedBar, stat, statePill, suggestion, sum, table,
+  formatResume, formatStep, pageLink, prose, recordsNotice, renderAwaitedJobs, renderRunFacts, stackedBar, stat, statePill, suggestion, sum, table,
 } from "./widgets.js";
 
 // The color of each cause. A stall keeps its color when it ends.
-const LOST_TIME_COLORS = { startup: 0, detection: 1, replacement: 2, restart: 3, repeated: 4, other: 5, stalls: 6, ongoing: 6 };
+const LOST_TIME_COLORS = { startup: 0, detection: 1, replacement: 2, backoff: 7, restart: 3, repeated: 4, other: 5, stalls: 6, ongoing: 6 };
 const LIST_NODE_SIZES = "kubectl get nodes -o custom-columns=NAME:.metadata.name,SIZE:.status.allocatable";
 
 function renderBanner(tone, problem, step, link) {
@@ -55,11 +55,13 @@ function renderProblems({ job, next, incidents, requests }) {
   const label = open && (open.rank == null ? t(isStalled(job) ? "viewStacks" : "viewFailure") : t("inspectRank", { rank: open.rank }));
   const link = open && h("a.action", { href: jobLink(job, "failures", open.attempt) }, label);
   const isRoutine = job.state === "Complete" || (job.state === "Running" && !isStalled(job));
+  const awaited = renderAwaitedJobs(job);
   return h("div.page",
     !isRoutine && (job.is_problem_past
       ? renderPastProblem(job, next[job.reason])
       : renderBanner(jobTone(job), job.problem ?? { reason: job.reason, cause: job.message }, !(open && isActive(job)) && next[job.reason], link)),
     requests && renderRequests(requests),
+    awaited && h("div.banner.neutral", { id: "awaited" }, awaited),
     listWarnings(job).map((warning) => renderBanner("warn", warning, next[warning.reason])),
   );
 }
@@ -73,6 +75,8 @@ function renderStats({ job, history }) {
   const atRisk = job.unsaved_steps != null && h("div", t("stepsAtRisk", { count: integer(job.unsaved_steps) }));
   const stepTime = stepRate > 0 && t("perStep", { time: duration(1 / stepRate) });
   const lostSteps = (job.capabilities.has_managed_loop ? job.restarts.total : job.lost_steps) > 0 && h("div", t("stepsLost", { count: integer(job.lost_steps) }));
+  const towardLimit = job.restarts_toward_limit && h("div", t("sinceProgress", { count: job.restarts_toward_limit }));
+  const renumbered = committed?.script_step != null && h("div", t("asCheckpoint", { step: integer(committed.step) }));
   const otherAttempts = job.attempt > job.restarts.total + 1 && h("div", t("otherAttempts"));
   const source = (figure) => isFromLog(job, figure) && h("div", t("fromLog"));
   return h("dl.stats.card",
@@ -82,8 +86,8 @@ function renderStats({ job, history }) {
       ? stat(t("throughput"), [number(stepRate), h("span.unit", ` ${t("stepsPerSecond")}`)], stepTime)
       : stat(t("throughput"), [number(job.tokens_per_second), job.tokens_per_second != null && h("span.unit", " tokens/s")], stepTime),
     stat(h("abbr", { title: t("ettr.help") }, t("ettr")), percent(job.ettr), job.ettr_last_hour && t("lastHour", { value: percent(job.ettr_last_hour) })),
-    stat(t("restarts"), integer(job.restarts.total), [lostSteps, otherAttempts]),
-    stat(t("storedCheckpoint"), committed ? t(job.counts_saves ? "saveNumber" : "atStep", { step: integer(committed.step) }) : MISSING, [committed?.at && ago(committed.at), atRisk]),
+    stat(t("restarts"), integer(job.restarts.total), [towardLimit, lostSteps, otherAttempts]),
+    stat(t("storedCheckpoint"), committed ? t(job.counts_saves ? "saveNumber" : "atStep", { step: integer(committed.script_step ?? committed.step) }) : MISSING, [committed?.at && ago(committed.at), renumbered, atRisk]),
   );
 }
 

@@ -4,11 +4,11 @@ import { h, readText } from "./dom.js";
 import { MISSING, age, ago, dateTime, duration, explain, integer, lossText, percent, stepText, t } from "./format.js";
 import { getOption, setOptions, state } from "./state.js";
 import {
-  MAX_COMPARED, command, empty, formatDevices, formatLocation, formatRetry, isStalled, jobLink, listWarnings, pill, progressBar,
-  prose, statePill, table,
+  MAX_COMPARED, command, empty, formatCommand, formatDevices, formatLocation, formatRetry, isStalled, jobLink, listWarnings, pill, progressBar,
+  prose, renderAwaitedJobs, statePill, table,
 } from "./widgets.js";
 
-const GROUP_TONES = { attention: "bad", running: "good", waiting: "info", finished: "neutral" };
+const GROUP_TONES = { attention: "bad", running: "good", waiting: "info", suspended: "neutral", finished: "neutral" };
 const MAX_ROWS = 200;
 
 const getNamespace = () => state.route.namespace || state.defaultNamespace;
@@ -32,6 +32,7 @@ function renderStatus(job) {
   return h("div.status",
     !isRoutine && h("div", h("strong", job.reason), state.language === "zh" && prose(` ${explain(job.reason)}`)),
     !isRoutine && h("div.cause", prose(job.is_problem_past ? formatRetry(job) : (job.problem?.cause ?? job.message))),
+    renderAwaitedJobs(job),
     job.is_problem_past && h("div.muted", t("lastTry"), prose(job.problem.cause)),
     listWarnings(job).map((warning) => h("span", { title: warning.cause }, pill("warn", [warning.reason, formatLocation(warning)].filter(Boolean).join(" · ")))),
     isStalled(job) ? h("div", h("a", { href: jobLink(job, "failures", job.attempt) }, t("viewStacks"))) : failureLink && h("div.small", failureLink),
@@ -44,8 +45,8 @@ function renderName(run, path, showNamespace) {
   const checked = selected.includes(path);
   const onchange = () => setOptions({ selected: (checked ? selected.filter((other) => other !== path) : [...selected, path]).join(",") || null });
   const disabled = !checked && selected.length >= MAX_COMPARED;
-  const command = run.command.join(" ");
-  return h("div.selectable",
+  const command = formatCommand(run);
+  return h("div.selectable", { "data-key": path },
     h("input", { type: "checkbox", checked, disabled, onchange, "aria-label": t("compare.select", run) }),
     h("div",
       h("a.name", { href: `#/${path}` }, run.name),

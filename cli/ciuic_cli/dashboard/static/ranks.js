@@ -60,7 +60,7 @@ function renderDetails(job, cell) {
 
 export function renderRanks({ job, ranks }) {
   const cells = ranks?.pods.flatMap((pod) => pod.ranks.map((cell) => ({ ...cell, pod }))) ?? [];
-  if (!cells.length) return card(t("ranks"), null, empty(t("ranks.empty")));
+  if (!cells.length) return card(t("ranks"), null, empty(t(job.started ? "ranks.none" : "ranks.empty")));
   const metrics = Object.keys(METRICS).filter((metric) => cells.some((cell) => cell[metric] != null));
   const metric = metrics.includes(state.rankMetric) ? state.rankMetric : "health";
   const scale = metric !== "health" && buildScale(cells, metric);

@@ -6,7 +6,7 @@ import { state, update } from "./state.js";
 
 const STATE_TONES = { Running: "good", Complete: "neutral", Failed: "bad", Restarting: "warn", Pending: "info", Starting: "info" };
 export const MAX_COMPARED = 8;
-export const OUTCOME_TONES = { stalled: "bad", fatal: "bad", recovering: "warn", recovered: "good", resumed: "good", interrupted: "neutral" };
+export const OUTCOME_TONES = { stalled: "bad", fatal: "bad", recovering: "warn", recovered: "good", resumed: "good", interrupted: "neutral", unfinished: "bad" };
 
 export const jobLink = (job, ...rest) => `#/${["jobs", job.namespace, job.name, ...rest].map(encodeURIComponent).join("/")}`;
 export const pageLink = (...rest) => `#/${[state.route.section, state.route.namespace, state.route.name, ...rest].map(encodeURIComponent).join("/")}`;
@@ -68,11 +68,26 @@ export function formatDevices({ accelerator, ranks }) {
   return t(`devices.${kind}`, { count: integer(ranks), accelerator });
 }
 
+/** Quote a word as a shell needs it, so that the limits of each argument are visible. */
+function quote(word) {
+  if (/^[^\s'"`$;&|<>()\\]+$/.test(word)) return word;
+  return word.includes("'") && !/["`$\\]/.test(word) ? `"${word}"` : `'${word.replaceAll("'", "'\\''")}'`;
+}
+
+export const formatCommand = (run) => run.command.map(quote).join(" ");
+
+/** Links to the jobs whose results a job still waits for, or null if there are none. */
+export function renderAwaitedJobs(job) {
+  const names = (job.earlier_jobs ?? []).filter(({ outcome }) => outcome === "Pending").map(({ name }) => name);
+  if (job.state !== "Pending" || !names.length) return null;
+  return h("div", t("awaitedJobs"), names.map((name, index) => [index > 0 && ", ", h("a", { href: jobLink({ ...job, name }) }, name)]));
+}
+
 /** What a job or an archived run executes, who submitted it and when. */
 export function renderRunFacts(run, resultsUri) {
   const fact = (label, value) => h("div", h("dt", label), h("dd", value ?? MISSING));
   return h("dl.facts",
-    fact(t("command"), run.command.length ? h("code.wrap", { tabindex: 0 }, run.command.join(" ")) : t("builtInTrainer")),
+    fact(t("command"), run.command.length ? h("code.wrap", { tabindex: 0 }, formatCommand(run)) : t("builtInTrainer")),
     fact(t("image"), run.image),
     fact(t("devices"), formatDevices(run)),
     fact(h("abbr", { title: t("owner.help") }, t("owner")), run.owner),

@@ -159,7 +159,7 @@ def _find_committed_step(job: Job) -> int | None:
     if job.status.counts_saves:
         return None
     if (saved := find_saved_checkpoint(job, job.status)) is not None:
-        return saved.step
+        return saved.trained_step
     return None if job.spec.checkpoint is None else 0
 
 

@@ -170,11 +170,11 @@ class Recorder:
     def _buffer_events(self, buffer: _Buffer, world: World, before: JobStatus, status: JobStatus) -> None:
         now = world.now.timestamp()
         if status.ranks_started and (not before.ranks_started or before.attempt != status.attempt):
-            start = AttemptStart(status.attempt, round(now, 2), status.restored.step if status.restored else None)
+            start = AttemptStart(status.attempt, round(now, 2), status.restored_step)
             buffer.attempts = [*buffer.attempts, start][-history.MAX_ATTEMPTS :]
             buffer.mark_changed(RecordKind.HISTORY)
         if (committed := status.last_committed) is not None and committed != before.last_committed:
-            commit = Commit(parse_time(committed.at).timestamp(), committed.attempt, committed.step)
+            commit = Commit(parse_time(committed.at).timestamp(), committed.attempt, committed.trained_step)
             buffer.checkpoints = history.thin_commits([*buffer.checkpoints, commit])
             buffer.mark_changed(RecordKind.HISTORY)
         if status.ranks_started and now - buffer.gpus_sampled_at >= GPU_SAMPLE_SECONDS:

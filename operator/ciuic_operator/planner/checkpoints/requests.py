@@ -15,6 +15,7 @@ from ciuic_api.status.resume import ResumeOutcome
 from ciuic_api.status.saves import AutomaticSaveStatus, SaveLimitation, SaveOutcome, SaveRequest, SaveStatus
 from ciuic_api.status.waits import StopCause
 from ciuic_api.wire.messages import Report, SaveReport
+from ciuic_operator.model.goodput import estimate_start_step
 from ciuic_operator.model.status import seconds_since, timestamp, update_status
 from ciuic_operator.model.world import World
 from ciuic_operator.pods.sizing import termination_grace_seconds
@@ -206,9 +207,21 @@ def _count_unsaved_steps(world: World) -> int | None:
     step = status.observed_step
     if world.job.spec.checkpoint is None or status.state is not State.RUNNING or step is None:
         return None
-    if status.last_checkpoint is None:
-        return step if status.restored is None else None
-    return max(0, step - status.last_checkpoint.step)
+    if status.last_checkpoint is not None:
+        return max(0, step - status.last_checkpoint.trained_step)
+    start_step = _find_start_step(world)
+    if status.restored is not None or start_step is None:
+        return None
+    return max(0, step - start_step)
+
+
+def _find_start_step(world: World) -> int | None:
+    """Return the step at which training has begun without a checkpoint. A script may count from any number."""
+    status = world.job.status
+    if world.job.capabilities.has_managed_loop or world.counts_steps or status.stage or status.goodput is None:
+        return 0
+    first_steps = [rank.first_step for rank in world.ranks if rank.first_step is not None]
+    return min(first_steps, default=estimate_start_step(status.goodput))
 
 
 # A user's request

@@ -339,7 +339,7 @@ def _mark_complete(world: World, message: str) -> Plan:
         if not had_earlier_work:
             status = set_warning(world, status, Reason.EXITED_WITHOUT_TRAINING, Notice(finished))
     if (saved := find_saved_checkpoint(world.job, status)) is not None:
-        position = f"number {saved.step}" if status.counts_saves else f"at step {saved.step}"
+        position = f"number {saved.step}" if status.counts_saves else f"at step {saved.trained_step}"
         message += f" The last checkpoint is {position}."
     status = update_status(status, results_uri=_locate_results(world))
     message += _describe_results(world, status.results_uri)

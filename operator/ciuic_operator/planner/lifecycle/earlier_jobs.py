@@ -159,7 +159,10 @@ def _describe_wait(world: World, unfinished: Sequence[Producer], gone: Sequence[
             remedy = f"Run job {producer.name} again. {exits}"
             return _block(f"{subject}, which has completed without publishing any.", remedy)
     if not gone:
-        message = f"Waiting for job {unfinished[0].name} to complete, because this job reads its results. {exits}"
+        message = f"Waiting for job {unfinished[0].name} to complete, because this job reads its results."
+        if others := [producer.name for producer in unfinished[1:]]:
+            message += f" It also waits for {', '.join(others):.500}."
+        message += f" {exits}"
         return InputWait(WaitKind.JOB, Reason.WAITING_FOR_JOB, message)
     name = gone[0].name
     cause = f"This job reads the results of job {name}, which was deleted or has expired without a known success."

@@ -410,14 +410,14 @@ def _mark_started(job: Job, status: JobStatus, selection: CheckpointSelection) -
         status = update_status(status, highest_step=0, last_checkpoint=None)
     elif restored is not None:
         status = update_status(status, highest_step=min(status.highest_step, restored.step))
+    status = update_status(status, ranks_started=True, restored=restored)
     step = None  # A custom script may never report steps.
     if restored is not None and not status.counts_saves:
-        step = restored.step
+        step = status.restored_step
     elif job.capabilities.has_managed_loop:
         step = 0
     is_approximate = step is not None and not job.capabilities.has_managed_loop
-    status = update_status(status, step=step, approximate_step=is_approximate or None, stage=None, stage_step=None)
-    return update_status(status, ranks_started=True, restored=restored)
+    return update_status(status, step=step, approximate_step=is_approximate or None, stage=None, stage_step=None)
 
 
 def _extend_lineage(job: Job, status: JobStatus, run: RunState | None) -> JobStatus:

@@ -12,7 +12,7 @@ from ciuic_api.names import WORKSPACE_PATH
 from ciuic_api.plurals import format_count
 from ciuic_api.reasons import Reason
 from ciuic_api.status.job import INACTIVE_STATES, TERMINAL, DrainDeadline, JobStatus, State
-from ciuic_api.status.problems import MAX_FINDINGS, NO_OUTPUTS
+from ciuic_api.status.problems import MAX_FINDINGS
 from ciuic_api.status.waits import WaitKind
 from ciuic_api.wire.messages import CheckpointUse
 from ciuic_operator.model.plan import KEEP, Detection, EmitEvent, Notice, Plan
@@ -127,7 +127,7 @@ def check_outputs(world: World, status: JobStatus) -> Detection:
 def _check_lack_of_outputs(world: World, status: JobStatus) -> Notice | None:
     """Say where outputs must be written if every pod has found none.
 
-    A job without `spec.code` has no such directory.
+    A job without `spec.code` gets no warning, because its image often writes to a volume or a service of its own.
     """
     uses = world.checkpoint_uses
     if status.state is not State.COMPLETE or world.job.spec.code is None or len(uses) < world.job.nodes:
@@ -138,7 +138,6 @@ def _check_lack_of_outputs(world: World, status: JobStatus) -> Notice | None:
         f"The job has stored no output and no checkpoint, because the command wrote no file below {WORKSPACE_PATH}.",
         remedy="To keep results, write them below the working directory, for example to out/model.pt. Files in /tmp and"
         " elsewhere are lost with the pod, unless they are on a mounted volume.",
-        findings=(NO_OUTPUTS,),
     )
 
 

@@ -28,7 +28,7 @@ from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import COMMAND_MAX, RestartPreview, ResumeOutcome
 from ciuic_api.training.snapshot_layout import MAX_SAVE_INTERVAL_SECONDS
 from ciuic_api.wire.lineage import filter_by_lineage, is_on_lineage
-from ciuic_api.wire.messages import Metrics, Report, Tier
+from ciuic_api.wire.messages import CheckpointUse, Metrics, Report, Tier
 from ciuic_operator.model.phase_timeouts import (
     hash_timing_fields,
     shrink_step_duration,
@@ -85,6 +85,8 @@ def aggregate_reports(world: World) -> JobStatus:
     status = _update_steps(world, status)
     status = _update_logged_figures(world, status)
     status = _update_checkpoints(world, status)
+    status = _add_script_steps(world, status)
+    status = _update_outputs(world, status)
     status = record_training(world, status)
     status = update_saves(world.with_status(status))
     status = update_status(status, on_restart=_preview_restart(world.job, status, reports.get(0)))
@@ -195,7 +197,7 @@ def _update_resume(world: World) -> JobStatus:
     newest = status.last_checkpoint
     is_silent = not world.has_attempt_stepped and all(rank.first_step is None for rank in world.ranks)
     if is_silent and newest is not None and newest.attempt == status.attempt:  # Only its checkpoints show progress.
-        status = update_status(status, step=newest.step, approximate_step=True)
+        status = update_status(status, step=newest.trained_step, approximate_step=True)
     return update_status(status, counts_saves=None)
 
 
@@ -349,9 +351,43 @@ def _select_newest_checkpoint(
     if snapshot is None or (committed is not None and committed.step >= snapshot.step):
         return committed
     record = _make_checkpoint_record(snapshot, tier, world)
-    if previous is not None and previous.model_copy(update={"at": record.at}) == record:
+    if previous is not None and previous.model_copy(update={"at": record.at, "script_step": None}) == record:
         return previous  # It keeps the time at which it was first seen.
     return record
+
+
+def _add_script_steps(world: World, status: JobStatus) -> JobStatus:
+    """Record the step that the script had reached in each checkpoint whose number is higher."""
+    steps = {known.step: known.script_step for known in filter(None, [world.job.status.last_checkpoint])}
+    for use in _list_uses(world):
+        steps |= use.script_steps
+
+    def add_step(record: ObservedCheckpoint | None) -> ObservedCheckpoint | None:
+        if record is None or (step := steps.get(record.step)) is None:
+            return record
+        return record.model_copy(update={"script_step": step})
+
+    return update_status(
+        status, last_checkpoint=add_step(status.last_checkpoint), last_committed=add_step(status.last_committed)
+    )
+
+
+def _update_outputs(world: World, status: JobStatus) -> JobStatus:
+    """Record whether a command has left any file. Those of an earlier attempt stay in the store."""
+    uses = _list_uses(world)
+    if status.has_outputs or any(use.has_outputs for use in uses):
+        return update_status(status, has_outputs=True)
+    if len(uses) == world.job.nodes and all(use.has_no_outputs for use in uses) and status.last_checkpoint is None:
+        return update_status(status, has_outputs=False)
+    if any(not use.has_no_outputs for use in uses):
+        return update_status(status, has_outputs=None)
+    return status
+
+
+def _list_uses(world: World) -> list[CheckpointUse]:
+    """Return what the pods report about a script, including terminating ones and those whose attempt has ended."""
+    reports = {**world.terminating_reports, **world.reports}
+    return [report.checkpoint_use for report in reports.values() if report.checkpoint_use is not None]
 
 
 def _update_phase_durations(world: World, status: JobStatus) -> JobStatus:

@@ -1,5 +1,6 @@
 """Tracks a job's goodput, its lost steps and the duration of each recovery stage."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
 
@@ -105,7 +106,10 @@ def _update_recovery(world: World, after: JobStatus, lost: int | None) -> JobSta
         )
     finished_count = _count_finished_stages(world, after)
     elapsed_milliseconds = goodput.milliseconds_since(failed_at, world.now)
-    stages = _fill_stage_durations(recorded, finished_count, elapsed_milliseconds)
+    ended = list(STAGES[: finished_count + (after.state is State.FAILED)])  # A time limit ends the current stage.
+    if "backoff" in ended and world.job.status.next_start_time is None:
+        ended.remove("backoff")
+    stages = _fill_stage_durations(recorded, ended, elapsed_milliseconds)
     seconds = elapsed_milliseconds // 1000 if finished_count == len(STAGES) else None
     return update_last_failure(after, stages=stages, recovered_seconds=seconds)
 
@@ -132,7 +136,8 @@ def _count_finished_stages(world: World, after: JobStatus) -> int:
     if any(report.attempt != after.attempt or report.state is AgentState.KILLING for report in reports):
         return STAGES.index("kill")
     if not after.ranks_started:
-        return STAGES.index("pods")
+        is_held_back = after.next_start_time is not None and world.now < parse_time(after.next_start_time)
+        return STAGES.index("backoff" if is_held_back else "pods")
     if len(reports) < world.job.nodes or any(report.state not in LAUNCHED_STATES for report in reports):
         return STAGES.index("restore")
     if any(rank.phase in (*LOADING_PHASES, Phase.SCRIPT) for report in reports for rank in report.ranks):
@@ -140,10 +145,10 @@ def _count_finished_stages(world: World, after: JobStatus) -> int:
     return STAGES.index("first_step")
 
 
-def _fill_stage_durations(recorded: Stages, finished_count: int, elapsed_milliseconds: int) -> Stages:
+def _fill_stage_durations(recorded: Stages, ended: Sequence[str], elapsed_milliseconds: int) -> Stages:
     """Set the durations of newly finished recovery stages in milliseconds. The first gets all the unassigned time."""
     times = {name: getattr(recorded, name) for name in STAGES}
-    for name in STAGES[:finished_count]:
+    for name in ended:
         if times[name] is None:
             times[name] = max(0, elapsed_milliseconds - sum(time for time in times.values() if time is not None))
     return recorded.model_copy(update=times)

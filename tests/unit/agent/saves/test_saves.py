@@ -528,6 +528,17 @@ def test_repeated_save_of_an_earlier_step_is_no_progress(tmp_path: Path) -> None
     save_state(job, 10)
     newest = job.pods[0].watcher.newest
     assert newest is not None and (newest.checkpoint.step, newest.excess_steps) == (31, 21)
+    assert job.pods[0].saves.describe_use().script_steps == {31: 10}
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_later_attempt_reports_the_files_of_an_earlier_one(tmp_path: Path, writes: bool) -> None:
+    job = SavingJob(tmp_path)
+    if writes:
+        job.script.write("log.txt")
+    job.stop(Ending.FAILED)
+    job.start()
+    assert job.pods[0].saves.describe_use().has_outputs == writes
 
 
 @pytest.mark.parametrize(

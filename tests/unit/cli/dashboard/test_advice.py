@@ -1,8 +1,10 @@
-"""Tests which command the dashboard suggests for the files of a job."""
+"""Tests what the dashboard suggests for the files of a job and for its failures."""
 
 import pytest
 
-from ciuic_cli.dashboard.advice import suggest_archived_download, suggest_download
+from ciuic_api.records import Incident
+from ciuic_cli.dashboard.advice import suggest_archived_download, suggest_download, suggest_for_incident
+from ciuic_cli.dashboard.incidents import describe_incident
 from ciuic_store.run_archive import RunSummary
 from deepseekjob.cluster.job_summary import summarize_job
 from deepseekjob.cluster.location import RunLocation
@@ -50,3 +52,44 @@ def test_command_of_a_deleted_job_names_its_own_run(fields, is_last, expected) -
     location = RunLocation(namespace="team", path="s3://bucket/runs", run="my run", secret_name="keys")
     step = suggest_archived_download(job, location, "", is_last=is_last)
     assert (step and step["command"]) == expected
+
+
+def summarize(**status):
+    return summarize_job({"metadata": {"namespace": "team", "name": "sft"}, "spec": SCRIPT, "status": status})
+
+
+@pytest.mark.parametrize("state", ["Complete", "Failed", "Suspended"])
+def test_job_without_files_gets_no_command(state) -> None:
+    assert suggest_download(summarize(state=state, attempt=1, hasOutputs=False), "") == {"kind": "nothing"}
+
+
+def fail(attempt, **fields):
+    return {"attempt": attempt, "reason": "RankFailed", "cause": "It failed.", "at": "2026-03-02T11:00:00Z", **fields}
+
+
+RECOVERED = fail(1, recoveredSeconds=3)
+RUNNING = {"state": "Running", "reason": "Training"}
+TIMED_OUT = {"state": "Failed", "reason": "DeadlineExceeded"}
+
+
+@pytest.mark.parametrize(
+    ("failures", "status", "expected"),
+    [
+        ([RECOVERED], RUNNING | {"attempt": 2}, ["recovered"]),
+        ([RECOVERED, fail(2, countsTowardLimit=False)], RUNNING | {"attempt": 3}, ["recovered"]),
+        ([RECOVERED, fail(2)], RUNNING | {"attempt": 3}, ["failedAgain"]),
+        ([RECOVERED, fail(2)], TIMED_OUT | {"attempt": 3}, ["failedAgain", "failed"]),
+        ([RECOVERED], TIMED_OUT | {"attempt": 2}, ["recoveredOnce", "failed"]),
+        ([fail(1)], TIMED_OUT | {"attempt": 2}, ["unfinished", "failed"]),
+        ([fail(1), fail(2)], TIMED_OUT | {"attempt": 2}, ["interrupted", "failed"]),
+    ],
+)
+def test_advice_for_a_failure_knows_what_came_later(failures, status, expected) -> None:
+    incidents = [Incident(failure["attempt"], 0, failure, True) for failure in failures]
+    steps = suggest_for_incident(summarize(failureHistory=failures, **status), incidents[0], incidents, None, "")
+    assert [step["kind"] for step in steps if step["kind"] != "inspect"] == expected
+
+
+def test_script_that_reads_its_checkpoint_and_starts_over_has_resumed_from_zero() -> None:
+    failure = fail(3, step=8, lostSteps=8, restored={"step": 10, "attempt": 3}, resume={"outcome": "Loaded"})
+    assert describe_incident(Incident(3, 0, failure, True), summarize(attempt=4))["restored_step"] == 0

@@ -11,6 +11,7 @@ from deepseekjob.cluster.job_summary import summarize_job
 NOW = datetime(2026, 3, 2, 12, tzinfo=UTC)
 RECENTLY = "2026-03-02T11:00:00Z"
 WARNED = {"warnings": [{"reason": "SlowRank", "since": RECENTLY, "cause": "Rank 1 is slow."}]}
+DIVERGED = {"warnings": [{"reason": "Diverged", "since": RECENTLY, "cause": "The loss is NaN."}]}
 
 
 def summarize(state, reason, **fields):
@@ -36,10 +37,13 @@ def summarize(state, reason, **fields):
         ("Pending", "Queued", {}, Urgency.WAITING),
         ("Restarting", "Queued", {}, Urgency.WAITING),
         ("Pending", "WaitingForPods", {}, Urgency.WAITING),
-        ("Suspended", "Suspended", {}, Urgency.WAITING),
+        ("Suspended", "Suspended", {}, Urgency.SUSPENDED),
+        ("Suspended", "Queued", {}, Urgency.WAITING),
         ("FromALaterRelease", "AlsoNew", {}, Urgency.WAITING),
         ("Failed", "CrashLoop", {"completionTime": "2026-03-01T11:00:00Z"}, Urgency.FINISHED),
         ("Complete", "Completed", WARNED, Urgency.FINISHED),
+        ("Complete", "Completed", DIVERGED | {"completionTime": RECENTLY}, Urgency.TROUBLED),
+        ("Complete", "Completed", DIVERGED | {"completionTime": "2026-03-01T11:00:00Z"}, Urgency.FINISHED),
     ],
 )
 def test_urgency_follows_from_the_status(state, reason, fields, expected) -> None:

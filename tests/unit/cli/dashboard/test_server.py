@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from ciuic_api.records import AttemptStart, History, Sample
 from ciuic_api.spec.masking import mask_secret_options
 from ciuic_api.status.goodput import STAGES
 from ciuic_api.status.job import State
@@ -18,6 +19,7 @@ from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_api.wire.messages import Throttle, Tier
 from ciuic_cli.dashboard import queries, runs
 from ciuic_cli.dashboard.incidents import IncidentState
+from ciuic_cli.dashboard.queries import _serialize_history
 from ciuic_cli.dashboard.rank_grid import Health
 from ciuic_cli.dashboard.server import STATIC, Dashboard, start_server
 from ciuic_store.backends.base import StoreError
@@ -278,3 +280,10 @@ def test_every_text_exists_in_both_languages() -> None:
     values: dict[str, Any] = {"state": State, "health": Health, "outcome": IncidentState, "next": IncidentState}
     values |= {"stage": STAGES, "tier": Tier, "throttle": Throttle}
     assert used | {f"{prefix}.{value}" for prefix, members in values.items() for value in members} <= set(texts)
+
+
+def test_attempt_that_starts_over_does_not_begin_at_its_checkpoint() -> None:
+    starts = (AttemptStart(2, 0, restored_step=9), AttemptStart(3, 2, restored_step=9))
+    samples = (Sample(1, attempt=2, step=1), Sample(2, attempt=2, step=8), Sample(3, attempt=3, step=14))
+    shown = _serialize_history(History(samples, attempts=starts))
+    assert [start["restored_step"] for start in shown["attempts"]] == [0, 9]

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from ciuic_api.spec.job_class import JobClass
-from ciuic_api.status.problems import NO_OUTPUTS
 from deepseekjob.cluster.kube import Cluster
 from deepseekjob.cluster.location import RunLocation
 from deepseekjob.errors import ClientError
@@ -103,14 +102,11 @@ def test_delete_says_what_stays(
         assert f"stay in {location.uri}\n" in output and location.secret_name == checkpoint.get("secretName")
 
 
-NO_OUTPUTS_WARNING = {"reason": "Any", "cause": "No file.", "since": "2020-01-01T00:00:00Z", "findings": [NO_OUTPUTS]}
-
-
 @pytest.mark.parametrize(
     ("status", "is_suggested"),
     [
         ({"state": "Complete"}, True),
-        ({"state": "Complete", "warnings": [NO_OUTPUTS_WARNING]}, False),
+        ({"state": "Complete", "hasOutputs": False}, False),
         ({"state": "Pending", "attempt": 0}, False),
     ],
 )

@@ -369,3 +369,17 @@ def test_complete_job_shows_only_the_warnings_about_its_result() -> None:
     warnings = [{"reason": reason, "cause": "A cause.", "since": "2026-01-01T00:00:00Z"} for reason in reasons]
     text = render(load_summary("running", state="Complete", warnings=warnings))
     assert [reason for reason in reasons if reason in text] == ["Diverged", "ResumeInexact"]
+
+
+def test_checkpoint_shows_the_step_that_the_script_has_reached() -> None:
+    saved = {"step": 12, "scriptStep": 8, "attempt": 5, "tier": "Store", "at": NOW.isoformat()}
+    assert "step 8 as checkpoint 12 (store)" in render(load_summary("running", lastCommitted=saved))
+
+
+def test_restarting_job_tells_its_two_counts_apart() -> None:
+    job = load_summary("running", state="Restarting", restarts={"total": 4, "software": 4}, failuresWithoutProgress=3)
+    assert "4 (4 counted, 0 not counted); 3 since the last progress" in render(job)
+
+
+def test_finished_job_says_that_it_has_stored_no_files() -> None:
+    assert "stored       no files" in render(load_summary("running", state="Complete", hasOutputs=False))

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from ciuic.protocol.phases import Phase
+from ciuic_api.records import Incident
 from ciuic_api.status.goodput import Goodput, ProgressMark, Stages
 from ciuic_api.status.job import Failure
 from ciuic_api.wire.lineage import Attempt
@@ -25,8 +26,9 @@ from ciuic_operator.model.goodput import (
     start_accounting,
 )
 from ciuic_operator.model.plan import Plan
+from ciuic_operator.model.status import timestamp
 from ciuic_operator.model.world import Pod
-from deepseekjob.cluster.job_summary import JobSummary
+from deepseekjob.cluster.job_summary import JobSummary, summarize_job
 from tests.support.builders import (
     NOW,
     PODS,
@@ -59,11 +61,12 @@ class Job:
     suspend: bool = False
     watchdog: bool | dict[str, Any] = True
     spec: dict[str, Any] = field(default_factory=dict)
+    run_policy: dict[str, Any] = field(default_factory=dict)
 
     def at(
         self, seconds: float, *reports: Report, pods: tuple[Pod, ...] = PODS, heartbeat_age_seconds: float = 0.0
     ) -> Plan:
-        source = job(self.status, self.watchdog, runPolicy={"suspend": self.suspend}, **self.spec)
+        source = job(self.status, self.watchdog, runPolicy={"suspend": self.suspend, **self.run_policy}, **self.spec)
         observed = world(source, pods, dict(enumerate(reports)))
         agents = {
             uid: replace(agent, heartbeat_age_seconds=heartbeat_age_seconds) for uid, agent in observed.agents.items()
@@ -587,3 +590,56 @@ def test_start_after_a_suspension_is_a_restart_and_no_pause():
     summary = JobSummary.model_construct(state=State.RUNNING, reason="Training", goodput=record, ettr="0.454")
     causes = {cause: seconds for cause, seconds in break_down_time(summary, [], NOW).items() if seconds}
     assert causes == {"productive": 90, "startup": 20, "restart": 85, "other": 3}
+
+
+def make_script(first_step: int, first_seconds: float = 1.0) -> Job:
+    """Return a script without saves whose first report is `first_step`, and that has then made 100 steps in 50 s."""
+    scenario = Job(spec={"command": ("python", "train.py"), "checkpoint": {"directory": "/out"}})
+    scenario.at(0, quiesced_report(0, 1), quiesced_report(1, 1))
+    for steps in (0, 10, 100):
+        step = first_step + steps
+        reports = (training_report(slot, step=step, metrics=Metrics(step=step)) for slot in (0, 1))
+        scenario.at(first_seconds + steps / 2, *reports)
+    return scenario
+
+
+def list_lost_seconds(scenario: Job, seconds: float) -> dict[str, float]:
+    body = {"metadata": {"namespace": "a", "name": "b"}, "status": scenario.status.to_json()}
+    incidents = [Incident(entry.attempt, 0, entry.to_json(), True) for entry in scenario.status.failure_history]
+    causes = break_down_time(summarize_job(body), incidents, NOW + timedelta(seconds=seconds))
+    return {cause: time for cause, time in causes.items() if time}
+
+
+@pytest.mark.parametrize(("first_step", "first_seconds", "unsaved"), [(1, 1, 101), (6, 3, 106), (120_001, 1, 101)])
+def test_crash_would_lose_only_the_steps_that_the_script_has_made(first_step, first_seconds, unsaved):
+    assert make_script(first_step, first_seconds).status.unsaved_steps == unsaved
+
+
+@pytest.mark.parametrize("origin", [0, 120_000])
+def test_repeated_steps_cost_their_own_time_wherever_the_count_begins(origin):
+    scenario = make_script(origin + 1)
+    scenario.fails(51, origin + 101, ago=0)
+    scenario.at(52, quiesced_report(0, 2), quiesced_report(1, 2))
+    scenario.trains(53, origin + 21, attempt=2)
+    scenario.trains(58, origin + 31, attempt=2)
+    causes = list_lost_seconds(scenario, 58)
+    assert (scenario.status.lost_steps, causes["repeated"], causes.get("other")) == (81, 40.5, None)
+    assert scenario.status.goodput.step_milliseconds == pytest.approx(500, abs=20)
+
+
+@pytest.mark.parametrize(("has_time_limit", "end_seconds"), [(False, 112), (True, 111)])
+def test_backoff_is_no_wait_for_pods(has_time_limit, end_seconds):
+    scenario = make_trained_job()
+    scenario.fails(101, 9)
+    scenario.start_ranks(102, 2, 8)
+    scenario.fails(103, 8, attempt=2, ago=0, slot=0)
+    assert scenario.start_ranks(104, 3, 8).reason == "BackOff"
+    if has_time_limit:
+        scenario.status = scenario.status.model_copy(update={"allocated_at": timestamp(NOW)})
+        scenario.run_policy = {"activeDeadlineSeconds": 110}
+    scenario.start_ranks(end_seconds, 3, 8)
+    assert (scenario.status.state is State.FAILED) == has_time_limit
+    stages = scenario.entry().stages
+    assert (stages.backoff, stages.pods) == ((end_seconds - 104) * SECOND, None if has_time_limit else 0)
+    assert scenario.status.failure_history[0].stages.backoff is None
+    assert list_lost_seconds(scenario, end_seconds)["backoff"] == end_seconds - 104

@@ -12,6 +12,7 @@ export const TEXTS = {
   "list.attention": ["Needs attention {count}", "需关注 {count}"],
   "list.running": ["Healthy {count}", "正常 {count}"],
   "list.waiting": ["Waiting {count}", "等待 {count}"],
+  "list.suspended": ["Suspended {count}", "已暂停 {count}"],
   "list.finished": ["Finished {count}", "已结束 {count}"],
   "list.empty": ["No jobs in namespace {namespace}", "命名空间 {namespace} 中没有任务"],
   "list.emptyAll": ["No jobs in this cluster", "集群中没有任务"],

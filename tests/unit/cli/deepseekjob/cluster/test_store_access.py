@@ -159,6 +159,14 @@ def test_run_can_be_read_if_its_owner_is_refused(api: FakeApi, monkeypatch: pyte
         assert store.list(VOLUME.prefix) == []
 
 
+def test_pod_of_a_finished_job_is_not_suggested(api: FakeApi) -> None:
+    api.responses[f"POST {PODS}"] = (403, {"message": "forbidden"})
+    location = replace(VOLUME, job=job_body() | {"status": {"attempt": 1, "state": "Complete"}})
+    with pytest.raises(ClientError) as raised, open_run_store(Cluster(api, "x"), location):
+        pass
+    assert "CIUIC_USE_JOB_POD" not in str(raised.value)
+
+
 @pytest.mark.parametrize("is_requested", [False, True])
 @pytest.mark.parametrize("obstacle", [None, "quota", "root", "no Secret"])
 def test_pod_of_the_job_serves_the_store_only_on_request(

@@ -276,8 +276,33 @@ def test_job_that_stores_nothing_says_where_to_write(empty_pods: int, has_checkp
     for _ in range(3):
         script.reconcile(*reports)
     assert script.status.state is State.COMPLETE
-    warnings = [(entry.findings, "/workspace" in entry.cause) for entry in script.status.warnings]
-    assert warnings == ([(("NoOutputs",), True)] if empty_pods == 2 and not has_checkpoint else [])
+    warnings = [(entry.reason, "/workspace" in entry.cause) for entry in script.status.warnings]
+    assert warnings == ([("OutputsNotSaved", True)] if empty_pods == 2 and not has_checkpoint else [])
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+@pytest.mark.parametrize(
+    ("earlier", "empty_pods", "expected"), [(False, 2, False), (False, 1, None), (True, 2, True)], ids=str
+)
+def test_status_says_whether_any_attempt_has_left_a_file(
+    exit_code: int, earlier: bool, empty_pods: int, expected: bool | None
+) -> None:
+    script = Script({"path": "s3://bucket/runs"})
+    script.reconcile(*(training_report(slot, checkpoint_use=CheckpointUse(has_outputs=earlier)) for slot in (0, 1)))
+    uses = [CheckpointUse(has_no_outputs=slot < empty_pods) for slot in (0, 1)]
+    script.reconcile(*(exited_report(slot, exit_code, uploads_done=True, checkpoint_use=uses[slot]) for slot in (0, 1)))
+    assert script.status.has_outputs is expected
+
+
+def test_checkpoint_with_a_higher_number_keeps_the_step_of_the_script() -> None:
+    script = Script()
+    for _ in range(2):
+        script.report(10, use={"script_steps": {SAVED.step: 8}}, first_step=None)
+    saved = script.status.last_checkpoint
+    assert saved is not None and (saved.step, saved.trained_step, script.status.unsaved_steps) == (80, 8, 2)
+    script.report(10, exit_code=1, first_step=None)
+    script.reconcile(*(quiesced_report(slot, 2, local_checkpoints=(SAVED,)) for slot in (0, 1)))
+    assert (script.status.restored, script.status.step, script.status.last_checkpoint) == (SAVED, 8, saved)
 
 
 def test_overdue_upload_names_the_outputs_and_keeps_the_pods() -> None:

@@ -63,7 +63,8 @@ def test_logged_figures_are_shown_but_not_counted(fields, expected):
 
 def test_reported_figures_replace_logged_ones():
     logged = plan_script(status(), logged_losses=(LINE,))
-    counted = plan_script(logged, step=9, metrics=Metrics(step=9), logged_losses=(LINE,))
+    ranks = (RankState(rank=0, phase=Phase.STEP, step=9, relative_step=True),)
+    counted = plan_script(logged, step=9, ranks=ranks, metrics=Metrics(step=9), logged_losses=(LINE,))
     assert (counted.step, counted.unsaved_steps, counted.loss, counted.from_log) == (9, 9, "0.2500", ("Loss",))
     reported = plan_script(counted, step=10, metrics=Metrics(step=10, loss=2.0))
     assert (reported.step, reported.loss, reported.from_log) == (10, "2.0000", ())
