@@ -102,7 +102,7 @@ PROGRESS_FIELDS = (
     "ettr_last_hour",
 )
 """Changes to only these status fields are progress updates, which are written less often than other changes."""
-PERSISTED_FIELDS = ("attempt", "ranks_started", "next_incarnation", "earlier_jobs")
+PERSISTED_FIELDS = ("attempt", "ranks_started", "next_incarnation", "earlier_jobs", "has_outputs")
 """Changes to these status fields are always written before any action runs, even if the plan is not urgent."""
 
 

@@ -385,9 +385,10 @@ def _update_outputs(world: World, status: JobStatus) -> JobStatus:
 
 
 def _list_uses(world: World) -> list[CheckpointUse]:
-    """Return what the pods report about a script, including terminating ones and those whose attempt has ended."""
-    reports = {**world.terminating_reports, **world.reports}
-    return [report.checkpoint_use for report in reports.values() if report.checkpoint_use is not None]
+    """Return what the newest pod of each slot has reported about a script, even if that pod has ended."""
+    pods = (pod for slot, pod in world.newest_pods.items() if slot in range(world.job.nodes))
+    reports = [world.agents[pod.uid].report for pod in pods if pod.uid in world.agents]
+    return [report.checkpoint_use for report in reports if report.checkpoint_use is not None]
 
 
 def _update_phase_durations(world: World, status: JobStatus) -> JobStatus:
