@@ -47,6 +47,8 @@ source <(kubectl completion bash)   # or zsh; for fish, pipe `kubectl completion
 
 {cluster_commands}
 """
+STORE_FLAGS = {"--store", "--store-endpoint", "--store-secret", "--run"}
+"""The commands that open a stored run share these options, so the page describes them once for each program."""
 
 
 def list_commands(group: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
@@ -78,8 +80,16 @@ def render_parameters(command: Any, parameters: list[Any]) -> str:
     return "\n".join(rows)
 
 
+def list_store_options(command: Any) -> list[Any]:
+    """Return the options that select a stored run. A command without `--run` has its own, to start a run."""
+    options = [entry for entry in command.params if STORE_FLAGS.intersection(entry.opts) and not entry.hidden]
+    return options if any("--run" in entry.opts for entry in options) else []
+
+
 def render_command(place: Place, name: str, command: Any, global_names: set[str]) -> str:
-    parameters = [entry for entry in command.params if entry.name not in global_names and not entry.hidden]
+    store_options = list_store_options(command)
+    shared_names = global_names | {option.name for option in store_options}
+    parameters = [entry for entry in command.params if entry.name not in shared_names and not entry.hidden]
     usage = [
         format_name(parameter) if parameter.required else f"[{format_name(parameter)}]"
         for parameter in parameters
@@ -92,6 +102,8 @@ def render_command(place: Place, name: str, command: Any, global_names: set[str]
     ]
     if parameters:
         parts.append(render_parameters(command, parameters))
+    if store_options:
+        parts.append(f"It also takes the [store options](#store-options-of-{place.program.replace(' ', '-')}).")
     return "\n\n".join([*parts, "\n".join(["```sh", *list_examples(place, name), "```"])])
 
 
@@ -99,7 +111,12 @@ def render_commands(page: type[MainPage]) -> str:
     root: Any = typer.main.get_command(build_app(page))
     global_names = {parameter.name for parameter in root.params}
     sections = [render_command(page.place, name, command, global_names) for name, command in list_commands(root)]
-    return "\n\n".join(sections)
+    (store_table,) = {
+        render_parameters(command, options)
+        for _, command in list_commands(root)
+        if (options := list_store_options(command))
+    }
+    return "\n\n".join([*sections, f"### Store options of {page.place.program}", store_table])
 
 
 def render_cli_reference() -> str:
