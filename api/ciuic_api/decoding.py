@@ -28,8 +28,8 @@ ENCODINGS = {
     "cp949": Encoding("Korean (CP949)", "cp949"),
 }
 """The encodings that are detected, by their names in chardet."""
-_CANDIDATES = (*ENCODINGS, "cp1252", "cp1251")
-"""A match of the last two means a refusal. Without them, "Größe" would have to be Chinese."""
+_CANDIDATES = (*ENCODINGS, "cp874", *(f"cp{page}" for page in range(1250, 1259)))
+"""A match of Windows' single-byte encodings means a refusal. Without them, "Größe" would have to be Chinese."""
 ENCODING_EXAMPLES = "cp1250 for Polish, cp1251 for Russian or cp1252 for German"
 SAMPLE_BYTES = 64 * 1024
 MAX_EXCERPTS = 20

@@ -15,6 +15,8 @@ SINGLE_BYTE_ROWS = [
     ("cp1250", "Jak złożyć zamówienie?,Wypełnij formularz."),
     ("cp1254", "Şifremi nas\u0131l değiştiririm?,Ayarlardan."),
     ("cp874", "ร้านเปิดกี่โมง,เปิดเก้าโมงเช้า"),
+    ("cp874", "สวัสดี,ขอบคุณ"),  # These bytes are also valid in GB18030.
+    ("cp1250", "Wyłącz,Włącz"),  # These are also valid in Big5.
 ]
 
 
