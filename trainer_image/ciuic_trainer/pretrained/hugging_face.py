@@ -29,7 +29,13 @@ from huggingface_hub.errors import (
     RepositoryNotFoundError,
     RevisionNotFoundError,
 )
-from huggingface_hub.utils import build_hf_headers, hf_raise_for_status, http_backoff, httpx, validate_repo_id
+from huggingface_hub.utils import (  # type: ignore[attr-defined, unused-ignore]
+    build_hf_headers,
+    hf_raise_for_status,
+    http_backoff,
+    httpx,
+    validate_repo_id,
+)
 from tqdm import tqdm
 
 from ciuic_api.wire.agent_config import CACHE_ENV

@@ -19,7 +19,7 @@ from ciuic_trainer.pretrained.model_files import has_essential_files
 from ciuic_trainer.pretrained.source import ModelReader
 from tests.support.fakes.hub import Mirror, serve_mirror
 from tests.support.fakes.modelscope import serve_modelscope
-from tests.unit.trainer.pretrained.test_hubs import read_dataset, write_files
+from tests.unit.trainer.pretrained.repositories import read_dataset, write_files
 
 LOADED = ("config.json", "tokenizer.json", "chat_template.jinja", "model.safetensors")
 DATA = ("train-0.jsonl", "train-1.jsonl", "test.jsonl")

@@ -5,12 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from ciuic_api.training.spec import Source
 from ciuic_trainer.errors import ConfigurationError
-from ciuic_trainer.preparation.hub_datasets import download_dataset
 from ciuic_trainer.pretrained import hub
 from tests.support.fakes.hub import Mirror, serve_mirror
 from tests.support.fakes.modelscope import serve_modelscope
+from tests.unit.trainer.pretrained.repositories import read_dataset, write_files
 
 CARD = """---
 configs:
@@ -25,13 +24,6 @@ configs:
 FILES = ("math/train-0.jsonl", "math/train-1.jsonl", "math/test.jsonl", "code/a.jsonl")
 
 
-def write_files(directory: Path, contents: dict[str, str]) -> Path:
-    for name, content in contents.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text(content)
-    return directory
-
-
 @pytest.fixture(params=["org/x", "modelscope://org/x"])
 def repository(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -43,11 +35,6 @@ def repository(
         for name in ("HF_HUB_CACHE", "MODELSCOPE_CACHE", "MODELSCOPE_HOME"):
             monkeypatch.setenv(name, str(tmp_path / name))
         yield request.param, mirror
-
-
-def read_dataset(path: str, **selection: str) -> list[str]:
-    _, files = download_dataset(Source.model_validate({"path": path, **selection}), lambda: None)
-    return [file.local_path.read_text() for file in files if file.local_path]
 
 
 def test_every_page_of_a_listing_comes_from_the_mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
