@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
 
-from ciuic_api.schedulers.kueue import HOSTNAME_LABEL, KUEUE
+from ciuic_api.schedulers.kueue import HOSTNAME_LABEL, KUEUE, Workload
 from ciuic_operator.connections.errors import Forbidden
 from ciuic_operator.connections.kube.objects import parse_node
 from ciuic_operator.controller.scheduling import GroupController
@@ -31,7 +31,7 @@ async def test_avoided_node_is_recognized_by_its_hostname_label() -> None:
     job = make_job("team")
     workload = replace(await admit(job), reserved=True, assigned_nodes=frozenset({"ip-1", "gone"}))
     group = await make_controller(node1="ip-1", node2="ip-2")._complete_group(KUEUE, workload)
-    assert group.assigned_nodes == {"node1", "gone"}
+    assert isinstance(group, Workload) and group.assigned_nodes == {"node1", "gone"}
     assert KUEUE.is_outdated(replace(job, avoid_nodes=("node1",)).scheduler_request, group)
 
 

@@ -15,7 +15,7 @@ DOCUMENT = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "tiny"
 
 
 def make_existing(manager: str) -> dict[str, Any]:
-    fields = {"f:metadata": {"f:annotations": {f"f:{LAST_APPLIED}": {}}}}
+    fields: dict[str, Any] = {"f:metadata": {"f:annotations": {f"f:{LAST_APPLIED}": {}}}}
     entries = [{"manager": manager, "operation": "Update", "fieldsV1": fields}]
     metadata = {"resourceVersion": "1", "annotations": {LAST_APPLIED: "{}"}, "managedFields": entries}
     return DOCUMENT | {"metadata": metadata}
