@@ -70,6 +70,7 @@ logger = logging.getLogger(__name__)
 
 Record = TypeVar("Record")
 UNKNOWN_VOLUME = -1
+_NETWORK_FILE_SYSTEMS = ("fuse", "nfs", "cifs", "smb", "ceph", "lustre", "gpfs", "beegfs", "wekafs")
 MAX_FILES = 200_000
 MAX_WRITTEN = 4096
 EVICTION_FREE_FRACTION = 0.1
@@ -636,8 +637,20 @@ def find_largest_directory(top: str, amounts: Mapping[str, int], spared: Contain
 
 def _may_cache_listings(root: str) -> bool:
     """Return whether a directory is on a FUSE mount, which may hide the new files of other nodes for minutes."""
-    mounts = [mount for mount in psutil.disk_partitions(all=True) if is_within(root, mount.mountpoint)]
-    return bool(mounts) and max(mounts, key=lambda mount: len(mount.mountpoint)).fstype.startswith("fuse")
+    return _find_mount(root)[1].startswith("fuse")
+
+
+def is_on_network_mount(path: str) -> bool:
+    """Return whether other machines may write to a path. A webhook or a sidecar can add such a mount to any pod."""
+    mount_point, file_system = _find_mount(path)
+    return mount_point != "/" and file_system.startswith(_NETWORK_FILE_SYSTEMS)
+
+
+def _find_mount(path: str) -> tuple[str, str]:
+    """Return the mount point and the type of a path's file system. A later mount hides an earlier one."""
+    file_systems = {mount.mountpoint: mount.fstype for mount in psutil.disk_partitions(all=True)}
+    mount_point = max((point for point in file_systems if is_within(path, point.rstrip("/"))), key=len, default="/")
+    return mount_point, file_systems.get(mount_point, "")
 
 
 def read_record(path: Path, kind: type[Record]) -> Record | None:

@@ -36,7 +36,7 @@ def list_stored(s3: S3Server, checkpoint: str, slot: int) -> list[str]:
 
 @pytest.mark.parametrize("shared", [False, True])
 async def test_framework_survives_an_interrupted_save_and_a_lost_pod(job: Job, shared: bool) -> None:
-    config = {"checkpoint_directory": ""} if shared else {}
+    config = {"checkpoint_directory": "", "persistent_paths": (str(job.base / "shared"),)} if shared else {}
     write_file(job.base / "shared/output/checkpoint-900/model.bin", "This belongs to another job.")
     await job.launch(FRAMEWORK, shared=shared, **config)
     write_file(job.base / "shared/output/checkpoint-800/model.bin", "A colleague has just written this.")

@@ -25,7 +25,7 @@ from ciuic.protocol.records import Finding
 from ciuic.protocol.units import format_bytes
 from ciuic_agent.checkpoints.source import Ending
 from ciuic_agent.saves import exclusions
-from ciuic_agent.saves.disk import MAX_FILES, Disk, Listing
+from ciuic_agent.saves.disk import MAX_FILES, Disk, Listing, is_on_network_mount
 from ciuic_agent.saves.named_paths import list_named_paths
 from ciuic_agent.saves.patterns import MAX_NAMED_FILES, find_container, list_ancestors, name_files
 from ciuic_agent.saves.periods import Period, PeriodLog, is_early, is_written
@@ -176,7 +176,8 @@ class FoundFiles:
         places = {self.working_directory, *named, *disk.places} - {"/"}
         places.update(disk.journal.roots, map(posixpath.dirname, disk.journal.written))
         places.update(path if os.path.isdir(path) else posixpath.dirname(path) for path in self._models)  # noqa: PTH112
-        return {place for place in places if not disk.is_persistent(place) and not _is_read_only(place)}
+        volumes = {place for place in places if disk.is_persistent(place) or is_on_network_mount(place)}
+        return {place for place in places - volumes if not _is_read_only(place)}
 
     def _select(self, walk: "_Walk", age_seconds: float, *, is_decided: bool) -> None:
         """Leave out the data and the crowded directories, and publish the rest."""

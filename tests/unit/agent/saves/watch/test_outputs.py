@@ -3,6 +3,7 @@
 import os
 import tempfile
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pytest
 
@@ -208,6 +209,19 @@ def test_subdirectories_of_tmp_are_kept_if_the_command_works_there(tmp_path, mon
     job = start(tmp_path, monkeypatch, early={"logs/x": "1"})
     checkpoint(job, 2, "a/last.pt")
     assert replace_pod(job).keys() == {"a/last.pt", "logs/x"}
+
+
+@pytest.mark.parametrize(("file_system", "is_stored"), [("ext4", True), ("nfs4", False), ("fuse.ossfs", False)])
+def test_argument_on_an_undeclared_network_mount_is_not_searched(tmp_path, monkeypatch, file_system, is_stored):
+    mounts = [("/", "fuse.fuse-overlayfs"), (str(tmp_path / "team"), "ext4"), (str(tmp_path / "team"), file_system)]
+    partitions = [SimpleNamespace(mountpoint=point, fstype=kind) for point, kind in mounts]
+    monkeypatch.setattr(disk.psutil, "disk_partitions", lambda all: partitions)
+    job = start(tmp_path, monkeypatch, arguments=[f"--data={tmp_path}/team/data"])
+    write_file(tmp_path / "team/data/colleague.txt", "1")
+    job.script.write("own.txt", "2")
+    checkpoint(job, 2, "a/last.pt")
+    names = {name.rpartition("/")[2] for name in job.pods[0].watcher.newest.files}
+    assert names == {"last.pt", "own.txt", *["colleague.txt"] * is_stored}
 
 
 def test_early_file_never_replaces_one_of_the_image(tmp_path, monkeypatch):
