@@ -6,7 +6,7 @@ import sys
 import textwrap
 from pathlib import Path
 
-from ciuic.ipc import flight_recorder, processes, progress, rank_env
+from ciuic.ipc import flight_recorder, processes, progress, rank_env, state_files
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, RankVariables, write_instruction
 from tools.processes.waiting import GUARD_SECONDS
 
@@ -26,6 +26,7 @@ class HookedAttempt:
             for file in files
         ]
         write_instruction(directory, RankVariables(tuple(environs)))
+        (directory / state_files.LINK_NAME).symlink_to(directory / ".states")
 
     def run(self, code: str, *, exit_code: int = 0, name: str = "train.py", **variables: str) -> str:
         """Run a Python script with additional environment variables, check its exit code and return its output."""
