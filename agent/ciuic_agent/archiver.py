@@ -150,7 +150,6 @@ class Archiver:
         committed = report.upload.committed
         is_new_commit = committed != self._last_commit
         self._last_commit = committed
-        script_steps = report.checkpoint_use.script_steps if report.checkpoint_use else {}
         with self._changed:
             attempts = self._pending.attempts
             commits = self._pending.checkpoints
@@ -158,7 +157,8 @@ class Archiver:
                 restored_step = directive.restore.checkpoint.step if directive.restore else None
                 attempts += (AttemptStart(report.attempt, round(now, 2), restored_step),)
             if committed is not None and is_new_commit:
-                commits += (Commit(now, committed.attempt, script_steps.get(committed.step, committed.step)),)
+                step = report.script_steps.get(committed.step, committed.step)
+                commits += (Commit(now, committed.attempt, step),)
             self._pending = History(
                 samples=tuple(history.downsample([*self._pending.samples, *samples], MAX_PENDING_SAMPLES)),
                 attempts=attempts[-history.MAX_ATTEMPTS :],

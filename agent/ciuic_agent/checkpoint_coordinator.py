@@ -288,6 +288,10 @@ class CheckpointCoordinator:
         """Return the paths that a script has left after its success, and that are not in the store."""
         return [] if self._script is None or self._ranks_started_at is None else self._script.list_missing_results()
 
+    def list_script_steps(self) -> dict[int, int]:
+        """This also answers between two attempts, which is when the last save of a failed one is committed."""
+        return {} if self._script is None else self._script.list_script_steps()
+
     def assess_use(self, now: float) -> CheckpointUse | None:
         """Report whether a script saves and loads checkpoints."""
         if self._ranks_started_at is None or self._script is None:

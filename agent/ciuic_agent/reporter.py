@@ -111,6 +111,7 @@ class Reporter:
             warnings=self._list_warnings(blocked_volume),
             upload=upload,
             checkpoint_use=checkpoints.assess_use(now),
+            script_steps=checkpoints.list_script_steps(),
             saves=checkpoints.requests.describe(),
             terminating=pod.is_terminating,
             are_ranks_writing=is_stopping and self._writes.poll([rank.step for rank in states], now),

@@ -257,6 +257,8 @@ def test_script_that_starts_over_shows_only_its_own_steps(page, root, job, start
     expect(page.locator(".stat", has_text="Stored checkpoint").locator(".value")).to_have_text("step 8")
     expect(page.locator(".card", has_text="Lost time")).to_contain_text("Backoff")
     check_widths(page, screenshots, "starts-over")
+    marks = page.evaluate("async () => (await import('/static/state.js')).state.data.history.checkpoints")
+    assert {mark["step"] for mark in marks} == {8}
     page.goto(f"{root}jobs/{job.namespace}/{LONG_NAME}/failures/1")
     expect(page.locator(".steps")).to_contain_text("failed again")
     check_widths(page, screenshots, "starts-over-failure")

@@ -387,14 +387,20 @@ class ScriptSource(CheckpointSource):
             findings.append(Finding(cause, "See the log of the pod, and copy the files before the pod is deleted."))
         is_stored = self._repository is None or (attempt.finished_token is not None and attempt.final_update is None)
         has_stored_results = attempt.watcher.has_finished and is_stored and not self.list_missing_results()
-        parts = [local.part for local in self.staging.parts.values()]
         return replace(
-            attempt.use,
-            findings=tuple(findings),
-            has_stored_results=has_stored_results,
-            has_outputs=self._has_outputs,
-            script_steps=_list_script_steps([*parts, newest] if newest else parts),
+            attempt.use, findings=tuple(findings), has_stored_results=has_stored_results, has_outputs=self._has_outputs
         )
+
+    def list_script_steps(self) -> dict[int, int]:
+        """Return the script's own step for the number of each recent checkpoint, if that number is higher."""
+        parts = [local.part for local in self.staging.parts.values()]
+        if (attempt := self.attempt) is not None and (newest := attempt.watcher.newest) is not None:
+            parts.append(newest)
+        steps = {}
+        for part in sorted(parts, key=lambda part: part.checkpoint)[-MAX_SCRIPT_STEPS:]:
+            if part.excess_steps and part.script_step is not None and 0 <= part.script_step < part.checkpoint.step:
+                steps[part.checkpoint.step] = part.script_step
+        return steps
 
     # --- Uploads ---
 
@@ -599,15 +605,6 @@ class ScriptSource(CheckpointSource):
                 plan = build_plan(self._config, fetcher, fetcher.read_parts(), watcher.slot)
                 with self._disk.access():
                     self._room_findings = plan.check_room(self._disk.measure_free_bytes())
-
-
-def _list_script_steps(parts: Sequence[CheckpointPart]) -> dict[int, int]:
-    """Return the script's own step for the number of each of the newest parts, if that number is higher."""
-    steps = {}
-    for part in sorted(parts, key=lambda part: part.checkpoint)[-MAX_SCRIPT_STEPS:]:
-        if part.excess_steps and part.script_step is not None and 0 <= part.script_step < part.checkpoint.step:
-            steps[part.checkpoint.step] = part.script_step
-    return steps
 
 
 def _list_versions(part: CheckpointPart) -> tuple[object, ...]:

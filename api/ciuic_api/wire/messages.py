@@ -502,9 +502,6 @@ class ScriptCheckpoint(Message, frozen=True, kw_only=True):
     """Whether files have merely changed, and no save was declared or observed."""
 
 
-MAX_SCRIPT_STEPS = 16
-
-
 class CheckpointUse(Message, frozen=True, kw_only=True):
     """Whether a custom script saves and loads the checkpoints that the job manages."""
 
@@ -556,8 +553,6 @@ class CheckpointUse(Message, frozen=True, kw_only=True):
     """Whether the script has finished and has left no file in its output directories."""
     has_outputs: bool = False
     """Whether any attempt in this pod has left a file for the store."""
-    script_steps: Annotated[dict[Int64, Int64], limit(MAX_SCRIPT_STEPS)] = {}
-    """The script's own step for the number of each recent checkpoint, if that number is higher."""
     has_stored_results: bool = False
     """Whether the pod's ranks have succeeded and no file would be lost with it, although other pods may still run."""
 
@@ -790,6 +785,9 @@ class RayState(Message, frozen=True, kw_only=True):
     """The actor that the error of the failed driver names."""
 
 
+MAX_SCRIPT_STEPS = 16
+
+
 class Report(Message, frozen=True, kw_only=True):
     """The complete observed state of a pod, which its agent sends to the operator. It also serves as a heartbeat."""
 
@@ -865,6 +863,8 @@ class Report(Message, frozen=True, kw_only=True):
     upload: UploadState = UploadState()
     checkpoint_use: CheckpointUse | None = None
     """This is reported once a custom script with a checkpoint path has been started."""
+    script_steps: Annotated[dict[Int64, Int64], limit(MAX_SCRIPT_STEPS)] = {}
+    """The script's own step for the number of each recent checkpoint, if that number is higher."""
     saves: SaveReport | None = None
     """This is reported once a training loop in this pod has accepted or declined requests for saves."""
     terminating: bool = False

@@ -28,7 +28,7 @@ from ciuic_api.status.problems import Problem
 from ciuic_api.status.resume import COMMAND_MAX, RestartPreview, ResumeOutcome
 from ciuic_api.training.snapshot_layout import MAX_SAVE_INTERVAL_SECONDS
 from ciuic_api.wire.lineage import filter_by_lineage, is_on_lineage
-from ciuic_api.wire.messages import CheckpointUse, Metrics, Report, Tier
+from ciuic_api.wire.messages import Metrics, Report, Tier
 from ciuic_operator.model.phase_timeouts import (
     hash_timing_fields,
     shrink_step_duration,
@@ -359,8 +359,8 @@ def _select_newest_checkpoint(
 def _add_script_steps(world: World, status: JobStatus) -> JobStatus:
     """Record the step that the script had reached in each checkpoint whose number is higher."""
     steps = {known.step: known.script_step for known in filter(None, [world.job.status.last_checkpoint])}
-    for use in _list_uses(world):
-        steps |= use.script_steps
+    for report in _list_last_reports(world):
+        steps |= report.script_steps
 
     def add_step(record: ObservedCheckpoint | None) -> ObservedCheckpoint | None:
         if record is None or (step := steps.get(record.step)) is None:
@@ -374,7 +374,7 @@ def _add_script_steps(world: World, status: JobStatus) -> JobStatus:
 
 def _update_outputs(world: World, status: JobStatus) -> JobStatus:
     """Record whether a command has left any file. Those of an earlier attempt stay in the store."""
-    uses = _list_uses(world)
+    uses = [report.checkpoint_use for report in _list_last_reports(world) if report.checkpoint_use is not None]
     if status.has_outputs or any(use.has_outputs for use in uses):
         return update_status(status, has_outputs=True)
     if len(uses) == world.job.nodes and all(use.has_no_outputs for use in uses) and status.last_checkpoint is None:
@@ -384,11 +384,10 @@ def _update_outputs(world: World, status: JobStatus) -> JobStatus:
     return status
 
 
-def _list_uses(world: World) -> list[CheckpointUse]:
-    """Return what the newest pod of each slot has reported about a script, even if that pod has ended."""
+def _list_last_reports(world: World) -> list[Report]:
+    """Return the last report of the newest pod of each slot, even if that pod has ended."""
     pods = (pod for slot, pod in world.newest_pods.items() if slot in range(world.job.nodes))
-    reports = [world.agents[pod.uid].report for pod in pods if pod.uid in world.agents]
-    return [report.checkpoint_use for report in reports if report.checkpoint_use is not None]
+    return [world.agents[pod.uid].report for pod in pods if pod.uid in world.agents]
 
 
 def _update_phase_durations(world: World, status: JobStatus) -> JobStatus:

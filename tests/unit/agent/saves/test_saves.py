@@ -528,7 +528,7 @@ def test_repeated_save_of_an_earlier_step_is_no_progress(tmp_path: Path) -> None
     save_state(job, 10)
     newest = job.pods[0].watcher.newest
     assert newest is not None and (newest.checkpoint.step, newest.excess_steps) == (31, 21)
-    assert job.pods[0].saves.describe_use().script_steps == {31: 10}
+    assert job.pods[0].saves.list_script_steps() == {31: 10}
 
 
 @pytest.mark.parametrize("writes", [False, True])

@@ -296,13 +296,14 @@ def test_status_says_whether_any_attempt_has_left_a_file(
 
 def test_checkpoint_with_a_higher_number_keeps_the_step_of_the_script() -> None:
     script = Script()
+    script.report(8, exit_code=1, first_step=None)
+    reports = [quiesced_report(slot, 2, local_checkpoints=(SAVED,), script_steps={SAVED.step: 8}) for slot in (0, 1)]
+    script.reconcile(*reports)
+    assert (script.status.restored, script.status.step) == (SAVED, 8)
     for _ in range(2):
-        script.report(10, use={"script_steps": {SAVED.step: 8}}, first_step=None)
+        script.report(10, first_step=None)
     saved = script.status.last_checkpoint
     assert saved is not None and (saved.step, saved.trained_step, script.status.unsaved_steps) == (80, 8, 2)
-    script.report(10, exit_code=1, first_step=None)
-    script.reconcile(*(quiesced_report(slot, 2, local_checkpoints=(SAVED,)) for slot in (0, 1)))
-    assert (script.status.restored, script.status.step, script.status.last_checkpoint) == (SAVED, 8, saved)
 
 
 def test_overdue_upload_names_the_outputs_and_keeps_the_pods() -> None:
