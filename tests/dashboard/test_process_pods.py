@@ -227,7 +227,7 @@ def test_job_names_the_job_that_it_waits_for(page, root, job, store, screenshots
     apply("evaluate", LONG_NAME)
     apply("egg", "hen")
     apply("hen", "egg")
-    waiting, blocked = (page.locator("tr", has=page.get_by_role("link", name=name)) for name in ("evaluate", "egg"))
+    waiting, blocked = (page.locator("tr", has=page.locator(".name", has_text=name)) for name in ("evaluate", "egg"))
     expect(waiting).to_contain_text(re.compile(f"Pending.*WaitingForJob.*Waiting for job {LONG_NAME}"))
     expect(blocked).to_contain_text(re.compile("Cannot start.*EarlierJobBlocked.*job hen"))
     expect(page.get_by_role("button", name="Needs attention 2")).to_be_visible()
