@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from ciuic_api.schedulers.kueue import LABEL_PRIORITY_CLASS, LABEL_QUEUE
+from ciuic_api.schedulers.kueue import ANNOTATION_GATES, LABEL_PRIORITY_CLASS, LABEL_QUEUE
 from ciuic_trainer.commands.tokenize import Options, tokenize
 from tests.support import WORKLOADS
 from tests.support.processes.agents import build_fake_trainer_environ
@@ -207,6 +207,36 @@ async def test_queueing_placement_and_replacement(team: Team, operator: Operator
     await wait_for_message(third, "insufficient unused quota")
     team.submit("third", priority_class="urgent")
     await third.wait_for_status("its new priority preempts the other job", state="Running")
+
+
+async def test_default_priority_and_admission_gates(team: Team) -> None:
+    def read_priority(job: LiveJob) -> int:
+        return int(team.get_workload(job)["spec"]["priority"])
+
+    running = team.submit("running")
+    await running.wait_for_status("it runs", state="Running", highestStep=13)
+    gated = team.submit("gated")
+    await wait_for_message(gated, "insufficient unused quota")
+    gated.kubectl("annotate", "dsj", "gated", f"{ANNOTATION_GATES}=example.com/budget,example.com/data")
+    await wait_for_message(gated, "gated by: example.com/budget,example.com/data")
+
+    create_objects(team.api, build_object("WorkloadPriorityClass", "default", value=100))
+    try:
+        await eventually("the waiting job gets the default class", lambda: read_priority(gated) == 100, pause=0.5)
+        gated.kubectl("annotate", "--overwrite", "dsj", "gated", f"{ANNOTATION_GATES}=example.com/data")
+        await eventually(
+            "one gate is left",
+            lambda: team.get_workload(gated)["metadata"]["annotations"][ANNOTATION_GATES] == "example.com/data",
+            pause=0.5,
+        )
+        assert (read_priority(running), running.status()["state"], gated.pods()) == (0, "Running", {})
+        assert "SpecIgnored" not in dict(running.events())
+
+        gated.kubectl("annotate", "dsj", "gated", f"{ANNOTATION_GATES}-")
+        await gated.wait_for_status("it preempts the other job", state="Running")
+        await eventually("the preempted job gets the default class", lambda: read_priority(running) == 100, pause=0.5)
+    finally:
+        team.api.kubectl("delete", "workloadpriorityclass", "default")
 
 
 @pytest.mark.time_scale(3)

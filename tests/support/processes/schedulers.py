@@ -17,7 +17,7 @@ from tools.processes.api_server import ApiServer, free_ports, start
 from tools.processes.waiting import until
 
 KUEUE_MODULE = "sigs.k8s.io/kueue"
-KUEUE = go_build.Target("kueue", "0.17.0", (f"{KUEUE_MODULE}/cmd/kueue",))
+KUEUE = go_build.Target("kueue", "0.17.8", (f"{KUEUE_MODULE}/cmd/kueue",))
 KUEUE_API = "kueue.x-k8s.io/v1beta2"
 KUEUE_NAMESPACE = "kueue-system"
 KUEUE_SERVICE = "kueue-webhook-service"
@@ -90,7 +90,7 @@ def run_kueue(api: ApiServer, directory: Path) -> Iterator[None]:
         "leaderElection": {"leaderElect": False},
         "waitForPodsReady": {"timeout": "30m", "blockAdmission": True},
         "integrations": {"frameworks": ["pod"], "externalFrameworks": ["DeepSeekJob.v1alpha1.ciuic.io"]},
-        "featureGates": {"VisibilityOnDemand": False, "MultiKueue": False},
+        "featureGates": {"VisibilityOnDemand": False, "MultiKueue": False, "AdmissionGatedBy": True},
     }
     (directory / "kueue.yaml").write_text(yaml.safe_dump(config))
     command = [str(binary), f"--config={directory / 'kueue.yaml'}", f"--kubeconfig={api.kubeconfig}"]
