@@ -356,7 +356,7 @@ class ScriptState:
                 self._report_outcome(subject, entry)
 
     def _report_outcome(self, subject: _Subject, entry: Mapping[str, Any]) -> None:
-        if not self._mailbox.rank:
+        if not self._mailbox.rank and (subject.obstacle or any(entry["patches"])):
             outcome = f"left {subject.name} as the script made it, because {subject.obstacle}"
             log(outcome if subject.obstacle else f"restored {subject.name}")
         if subject.saves_itself:
