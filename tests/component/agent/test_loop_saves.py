@@ -225,8 +225,11 @@ async def test_saves_outside_the_checkpoint_directory_count_only_if_that_is_unus
     other = job.base / "elsewhere/other.pt"
     other.parent.mkdir()
     await job.execute(f"for _ in range(2): step(); torch.save(net.state_dict(), '{other}')\nstep()")
-    assert await list_stored(job, "1.a1" if is_used else "2.a1") == {"last.pt" if is_used else "other.pt"}
-    assert len(await job.stop_ranks()) == 1
+    step = 1 if is_used else 2
+    stored = await list_stored(job, f"{step}.a1")
+    # A model that makes no checkpoint is stored like any other file, with the checkpoint or after it.
+    assert stored - {str(other)} == {"last.pt" if is_used else "other.pt"}
+    assert await job.stop_ranks() == {CheckpointId(step, 1)}
 
 
 async def test_job_without_checkpoints_says_that_its_ranks_may_restart_apart(job: Job) -> None:

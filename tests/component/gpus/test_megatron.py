@@ -132,7 +132,11 @@ def test_megatron_sft_continues_exactly_in_its_next_folder(tmp_path: Path) -> No
     restored = replace(restored, checkpoint=str(automatic / "1/checkpoint-1"), step=1)
     requesting = add_saves(program, "requested", 3, automatic)
     third = run_attempt(
-        tmp_path / "third", requesting, [str(tmp_path / "output/v2-20260101-140000")], restored=restored
+        tmp_path / "third",
+        requesting,
+        [str(tmp_path / "output/v2-20260101-140000")],
+        restored=restored,
+        automatic_directory=automatic / "1",
     )
     assert re.findall(r"step (\d) has the loss (\S+)", third.output) == losses[1:]
     assert [item.step for item in third.saves] == [2, 3, 4]

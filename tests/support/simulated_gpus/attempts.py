@@ -4,7 +4,7 @@ import os
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -12,12 +12,15 @@ from ciuic.ipc import processes
 from ciuic.ipc.attempt_directory import ATTEMPT_DIR, SITE_DIR, write_instruction
 from ciuic.ipc.checkpoint_directory import Briefing, Digest, Observations, Save, TrainingStage
 from ciuic.ipc.progress import Progress
+from ciuic.ipc.state_files import LINK_NAME
 from ciuic.protocol.variables import RESUME_ENV
 from tests.support import workloads
 from tests.support.processes.hooked import HookedAttempt
 from tests.support.simulated_gpus.frameworks import Program
 from tools.processes.api_server import free_ports
 
+KEPT_STATES = "kept-states"
+"""Like the agent, this directory keeps the states of the script that the ranks delete at their next save."""
 PROBLEMS = ("SIMGPU RACE", "SIMGPU MISMATCH", "launched but not computed", "the startup hook")
 
 
@@ -67,6 +70,7 @@ def run_attempt(
     """
     directory.mkdir()
     hooked = HookedAttempt(directory)
+    _link_files(directory.parent / KEPT_STATES, (directory / LINK_NAME).resolve())
     attempt = Attempt()
     remote_files = remote_files or {}
     briefing = Briefing("uid", (restored,) if restored else (), tuple(map(str, remote_files)), digests=tuple(digests))
@@ -98,11 +102,21 @@ def run_attempt(
             _serve_ranges(directory, attempt, remote_files)
             time.sleep(0.02)
     _acknowledge(directory, attempt)
+    _link_files(directory / LINK_NAME, directory.parent / KEPT_STATES)
     attempt.output = (directory / "output").read_text()
     attempt.progress = [item.read() for item in hooked.readers]
     assert codes == [0, 0], attempt.output[-8000:]
     assert [line for line in attempt.output.splitlines() if any(problem in line for problem in PROBLEMS)] == []
     return attempt
+
+
+def _link_files(source: Path, target: Path) -> None:
+    target.mkdir(exist_ok=True)
+    for path in source.glob("*"):
+        with suppress(FileNotFoundError):
+            (target / "new").hardlink_to(path)
+            (target / "new").replace(target / path.name)
+            (target / "new").unlink()  # A rename to another link of the same file leaves both.
 
 
 def _acknowledge(directory: Path, attempt: Attempt) -> None:
@@ -115,6 +129,7 @@ def _acknowledge(directory: Path, attempt: Attempt) -> None:
             root = Path(seen.save.path).parent
             attempt.saves[seen.save] = {str(path.relative_to(root)) for path in root.rglob("*")}
         if record.awaits_acknowledgment:
+            _link_files(directory / LINK_NAME, directory.parent / KEPT_STATES)
             processes.answer(directory, record)
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 import torch
 from saving_steps import Requester
 
+from ciuic.hook.adapters import state_storage
 from ciuic.hook.checkpoints import checkpoints
 from ciuic.hook.heartbeats import heartbeats
 from ciuic.ipc import checkpoint_directory as records
@@ -136,8 +137,9 @@ def run(train, kind="", stage=None):
     """Train as a new attempt would, and return the samples and the loss of each batch."""
     torch.distributed.barrier()
     if RANK == 0:
-        write_instruction(HERE, records.Briefing("uid", (stage,) if stage else ()))
-        for directory in ("out", "automatic") if stage is None else ():
+        briefing = records.Briefing("uid", (stage,) if stage else (), automatic_directory=str(HERE / "automatic"))
+        write_instruction(HERE, briefing)
+        for directory in ("out", "automatic", ".states") if stage is None else ():
             shutil.rmtree(directory, ignore_errors=True)
     (HERE / f"stages-{RANK}.json").unlink(missing_ok=True)
     torch.distributed.barrier()
@@ -176,6 +178,7 @@ def count_batches(step, **options):
 
 
 sys.modules["ciuic.hook.requested_saves.save_requests"].save_requests.reach_boundary = count_batches
+state_storage.delete_older = lambda step: None  # No agent puts the states back for a resume in this process.
 torch.distributed.init_process_group("gloo")
 for case in sys.argv[1:]:
     train = CASES[case]
