@@ -98,7 +98,7 @@ async def train(
             s3.start()
             checkpoint |= {"path": f"s3://{s3.bucket}/run", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
         await operator.start()
-        command = [sys.executable, str(WORKLOADS / "automatic_saves.py"), str(directory)]
+        command = [sys.executable, str(WORKLOADS / "automatic_saves.py")]
         job.apply(nodes=nodes, command=command, checkpoint=checkpoint)
         training = Training(job, pods, s3, directory)
         await training.train_until(6)

@@ -22,10 +22,10 @@ SCRIPT = """
 import os, pathlib, sys, time
 from ciuic import progress, saves
 
-output, control = pathlib.Path(os.environ["CIUIC_CHECKPOINT_DIR"]), pathlib.Path(sys.argv[1])
+output, control = pathlib.Path(os.environ["CIUIC_CHECKPOINT_DIR"]), pathlib.Path(os.environ["TEST_DIRECTORY"])
 found = sorted(int(path.name[5:]) for path in output.glob("step-*"))
 step = int((output / f"step-{found[-1]}/state").read_text()) if found else 0
-print(f"attempt {os.environ['CIUIC_ATTEMPT']} starts at {step} with {sys.argv[2:]}", flush=True)
+print(f"attempt {os.environ['CIUIC_ATTEMPT']} starts at {step} with {sys.argv[1:]}", flush=True)
 if found:
     progress.restored(step)
 
@@ -106,7 +106,7 @@ async def script(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> Asy
         "directory": "/output",
         "resumeArgs": ["--step=$(CIUIC_RESUME_STEP)"],
     }
-    job.apply(nodes=1, command=[sys.executable, str(tmp_path / "train.py"), str(tmp_path)], checkpoint=checkpoint)
+    job.apply(nodes=1, command=[sys.executable, str(tmp_path / "train.py")], checkpoint=checkpoint)
     yield Script(job, pods, s3, tmp_path)
     kubelet.cancel()
     print(job.status(), pods.log())

@@ -34,7 +34,7 @@ async def run(operator: OperatorProcess, job: LiveJob, tmp_path: Path) -> AsyncI
         if has_store:
             store = {"endpoint": s3.endpoint, "region": "us-east-1"}
             checkpoint |= {"path": f"s3://{s3.bucket}/runs", "s3": store, "keep": {"last": 2}}
-        command = [sys.executable, str(WORKLOADS / "unresumable.py"), case, str(tmp_path)]
+        command = [sys.executable, str(WORKLOADS / "unresumable.py"), case]
         job.apply(nodes=1, command=command, checkpoint=checkpoint)
         for attempt in range(2, 8):  # Each start has its own deadline.
             await eventually(

@@ -68,6 +68,7 @@ VALUES: Json = {
     "string": ["other", "/other", "s3://ckpt/other", "http://other", "8Gi"],
     "array": [["other"]],
     "object": [{}],
+    "training.data.encoding": ["cp1250"],
     "alerts": [[{"receiver": "oncall"}]],
     "datasets": [[{"source": "s3://ckpt/data", "path": "/data/"}]],
     "elastic.minNodes": [1],

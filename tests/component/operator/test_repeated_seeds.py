@@ -44,8 +44,8 @@ def list_reasons(job):
     return [warning["reason"] for warning in job.status().get("warnings", ())]
 
 
-async def test_each_rank_repeats_its_draws_and_all_have_one_hash_seed(run, job, tmp_path):
-    command = [sys.executable, str(SCRIPT), str(tmp_path)]
+async def test_each_rank_repeats_its_draws_and_all_have_one_hash_seed(run, job):
+    command = [sys.executable, str(SCRIPT)]
     unsaved, saved, *resumed = await run(command, 4, nodes=2, ranksPerNode=2, hook={"prefork": "Enabled"})
     assert resumed == [saved, saved]
     assert [len(set(values)) for values in zip(*unsaved, *saved, strict=True)] == [8, 8, 1]
@@ -53,8 +53,8 @@ async def test_each_rank_repeats_its_draws_and_all_have_one_hash_seed(run, job, 
     assert [entry["start"]["kind"] for entry in job.status()["failureHistory"]] == ["Warm", "Cold", "Warm"]
 
 
-async def test_resume_with_another_seed_and_unknown_data_is_inexact(run, job, tmp_path):
-    start = f"{sys.executable} {SCRIPT} {tmp_path}"
+async def test_resume_with_another_seed_and_unknown_data_is_inexact(run, job):
+    start = f"{sys.executable} {SCRIPT}"
     _, (saved,), (resumed,) = await run(["bash", "-c", f"{start} --prepare && {start} $RANDOM$RANDOM"], 3, nodes=1)
     assert resumed[:2] != saved[:2]
     await eventually("the warning", lambda: "ResumeInexact" in list_reasons(job))

@@ -53,7 +53,7 @@ async def wait_for_resume(job: LiveJob, attempt: int, outcome: str = "Loaded") -
 async def test_a_request_a_drain_and_a_suspension_repeat_no_step(job: LiveJob, s3: S3Server, tmp_path: Path) -> None:
     store = {"path": f"s3://{s3.bucket}/runs", "s3": {"endpoint": s3.endpoint, "region": "us-east-1"}}
     job.apply(
-        command=[sys.executable, str(SCRIPT), str(tmp_path)],
+        command=[sys.executable, str(SCRIPT)],
         checkpoint={"directory": str(tmp_path / "output"), **store},
     )
     await eventually("the loop accepts requests", lambda: job.status().get("checkpoints", {}).get("saves"), pause=0.2)

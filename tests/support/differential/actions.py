@@ -19,6 +19,8 @@ from typing import NoReturn
 
 from ciuic import progress
 
+HERE = Path(__file__).parent
+"""Each side has a copy of this file. An argument with this path would make the job store all that is below it."""
 OUT = Path("out")
 POLL_SECONDS = 0.02
 STEP_SECONDS = 0.2
@@ -48,10 +50,10 @@ class Rank:
     def __init__(self, *, pods: int, has_steps: bool) -> None:
         self.number = int(os.environ["RANK"])
         self.attempt = 1
-        while Path(sys.argv[1], f"attempt-{self.attempt}", f"found-{self.number}").exists():
+        while Path(HERE, f"attempt-{self.attempt}", f"found-{self.number}").exists():
             self.attempt += 1
-        self._records = Path(sys.argv[1], f"attempt-{self.attempt}")
-        self._store = Path(sys.argv[2]) if sys.argv[2:] else None
+        self._records = Path(HERE, f"attempt-{self.attempt}")
+        self._store = HERE / "store" if "CIUIC_ATTEMPT" in os.environ else None
         self._pods = pods
         self._has_steps = has_steps
         self._step = (self.attempt - 1) * STEPS_PER_ATTEMPT

@@ -84,8 +84,8 @@ class Side:
         shutil.copy(actions.__file__, directory)
         (directory / "train.py").write_text(program.source)
 
-    def build_command(self, *arguments: str) -> list[str]:
-        command = [sys.executable, str(self.directory / "train.py"), str(self.directory), *arguments]
+    def build_command(self) -> list[str]:
+        command = [sys.executable, str(self.directory / "train.py")]
         if Habit.SHELL in self.program.habits:
             return ["sh", "-c", f"echo starting && {shlex.join(command)} && echo finished"]
         return command
@@ -159,7 +159,7 @@ async def run_job(api: ApiServer, ours: Side) -> None:
         "apiVersion": "ciuic.io/v1alpha1",
         "kind": "DeepSeekJob",
         "metadata": {"name": job.name, "labels": job.labels},
-        "spec": _build_spec(ours, pods.working_directory, pods.store_volume),
+        "spec": _build_spec(ours, pods.working_directory),
     }
     api.write("POST", get_jobs_path(job.namespace), body)
     try:
@@ -183,13 +183,13 @@ async def run_job(api: ApiServer, ours: Side) -> None:
         api.write("DELETE", f"/api/v1/namespaces/{job.namespace}/pods", {"gracePeriodSeconds": 0})
 
 
-def _build_spec(ours: Side, disk: Path, store: Path) -> dict[str, Any]:
+def _build_spec(ours: Side, disk: Path) -> dict[str, Any]:
     program = ours.program
     spec: dict[str, Any] = {
         "nodes": program.pods,
         "accelerator": "cpu",
         "launchMode": "PerRank",  # Detecting it below a shell would cost a start.
-        "command": ours.build_command(str(store)),
+        "command": ours.build_command(),
         "checkpoint": {"path": "pvc://store/runs", "directory": str(disk / actions.OUT), **program.checkpoint},
     }
     if program.storage.is_lasting:

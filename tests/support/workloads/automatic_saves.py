@@ -1,13 +1,12 @@
 """A training loop without PyTorch that saves step 4 itself, and makes an automatic save of each step from the third on.
 
-Usage: automatic_saves.py CONTROL_DIRECTORY. It trains up to the step in the file `until`, and waits there.
+It trains up to the step in the file `until` of TEST_DIRECTORY, and waits there.
 The pods have no process group, so each waits
 until its agent is ready for the next save. With the file `large`, its own save has a large file for each rank, and with
 `read`, it reads that before it trains. With `finish`, it ends its loop and keeps running.
 """
 
 import os
-import sys
 import time
 from pathlib import Path
 
@@ -18,7 +17,7 @@ from ciuic.ipc.attempt_directory import ATTEMPT_DIR, read_instruction
 from ciuic.ipc.checkpoint_directory import Scope
 from ciuic.ipc.save_requests import Orders
 
-control = Path(sys.argv[1])
+control = Path(os.environ["TEST_DIRECTORY"])
 root = Path(os.environ["CIUIC_CHECKPOINT_DIR"])
 rank = int(os.environ["RANK"])
 OWN_SAVE_STEP = 4

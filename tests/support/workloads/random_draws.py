@@ -1,6 +1,6 @@
 """Records what each start has drawn, saves once with a small framework of its own, and crashes when it is told to.
 
-Usage: `random_draws.py DIRECTORY [ARGUMENT...]`. With the argument `--prepare`, it does nothing. Attempt 1 never saves.
+Usage: `random_draws.py [ARGUMENT...]`. With the argument `--prepare`, it does nothing. Attempt 1 never saves.
 """
 
 import json
@@ -18,7 +18,7 @@ from ciuic.ipc.checkpoint_directory import Scope
 
 if "--prepare" in sys.argv:
     sys.exit()
-base, attempt, rank = Path(sys.argv[1]), int(os.environ["CIUIC_ATTEMPT"]), os.environ["RANK"]
+base, attempt, rank = Path(os.environ["TEST_DIRECTORY"]), int(os.environ["CIUIC_ATTEMPT"]), os.environ["RANK"]
 draws = [random.random(), numpy.random.random(), hash("text")]
 (base / f"draws-{attempt}-{rank}").write_text(json.dumps(draws))
 

@@ -5,7 +5,6 @@ It writes the steps that it has run, and the signals that it has handled, to the
 
 import os
 import signal
-import sys
 import time
 from pathlib import Path
 
@@ -18,7 +17,7 @@ dist.init_process_group("gloo")
 rank = dist.get_rank()
 output = Path(os.environ["CIUIC_CHECKPOINT_DIR"])
 step = 0
-log = Path(sys.argv[1], f"rank-{rank}").open("a", buffering=1)  # noqa: SIM115
+log = Path(os.environ["TEST_DIRECTORY"], f"rank-{rank}").open("a", buffering=1)  # noqa: SIM115
 if restored := os.environ["CIUIC_RESUME_FROM"]:
     step = int(Path(restored, f"state-{rank}").read_text())
     progress.restored(step)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 CASE = sys.argv[1]
-BASE = Path(sys.argv[2])
+BASE = Path(os.environ["TEST_DIRECTORY"])
 OUTPUT = BASE / "output"
 steps: list[int] = []
 
