@@ -103,9 +103,9 @@ class Omissions:
 
 
 def describe_omission(omission: Omission, max_names: int) -> str:
-    """Return a phrase such as "a, b and 3 more: it cannot be read"."""
+    """Return a phrase such as "a, b (5 in all): it cannot be read". A name may stand for many files."""
     names = omission.names[:max_names]
     if not names:
         return f"{omission.count:,} of its files: {omission.reason}"
-    more = f" and {omission.count - len(names):,} more" if omission.count > len(names) else ""
-    return f"{', '.join(names)}{more}: {omission.reason}"
+    total = f" ({omission.count:,} in all)" if omission.count > len(names) else ""
+    return f"{', '.join(names)}{total}: {omission.reason}"

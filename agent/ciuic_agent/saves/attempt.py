@@ -629,7 +629,8 @@ class Attempt:
         elif watcher.newest is not None and config.store is None and len(watcher.newest.slots) < config.nodes:
             findings.append(UNSHARED_VOLUME)
         if unclear_model := self._describe_unclear_model(newest):
-            findings.append(unclear_model)
+            if watcher.ending is not Ending.SUCCEEDED:  # A finished script may keep only its average.
+                findings.append(unclear_model)
         elif newest is not None and not newest.path:
             omits_arguments = bool(config.resume_args) and not newest.has_resume_args
             if omits_arguments or needs_declared_save(config.command):

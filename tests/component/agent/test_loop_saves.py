@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from ciuic.protocol.records import CheckpointId
+from ciuic_api.wire.messages import AgentState
 from tests.component.agent.conftest import NewAgent
-from tests.component.agent.directory_job import SCRIPT, Job
+from tests.component.agent.directory_job import SCRIPT, Job, send_command
 from tests.support.checkpoint_files import read_tree, write_file
 from tests.support.fakes.agent_server import FakeAgentServer
 from tests.support.stored_files import read_stored_files
@@ -145,6 +146,16 @@ async def test_restart_gets_the_model_and_not_its_average(job: Job, code: str) -
     assert newest.attempt == 2
     await job.start(newest)
     await job.execute("assert sys.argv[2:] == [str(root / 'model.pt')], sys.argv")
+
+
+async def test_success_ends_the_warning_about_an_unknown_model(job: Job) -> None:
+    await job.launch(LOOP, **NEEDS_PATH)
+    await job.execute(f"step()\n{SAVE_AVERAGE}step()")
+    await job.server.wait_for_report(0, "the warning", lambda r: r.checkpoint_use and r.checkpoint_use.findings)
+    send_command(job.pods[0], "sys.exit(0)")
+    await job.server.wait_for_report(
+        0, "an end without it", lambda r: r.state is AgentState.EXITED and not r.checkpoint_use.findings
+    )
 
 
 async def test_restart_without_a_known_model_stops_until_a_pattern_names_it(job: Job) -> None:

@@ -72,7 +72,7 @@ def test_files_that_the_job_has_left_out_are_counted_and_named(download: Downloa
     result = download()
     text = " ".join(result.stderr.split())
     assert result.exit_code == 0 and "\x1b" not in text
-    assert f"/work/b and 1,198 more: {Cause.CROWDED}" in text and f"/work/data: {Cause.DATA}" in text
+    assert f"/work/b (1,200 in all): {Cause.CROWDED}" in text and f"/work/data: {Cause.DATA}" in text
 
 
 def test_checkpoint_of_a_script_equals_its_export(download: Download, tmp_path: Path) -> None:
