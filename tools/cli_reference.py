@@ -116,7 +116,7 @@ def render_commands(page: type[MainPage]) -> str:
         for _, command in list_commands(root)
         if (options := list_store_options(command))
     }
-    return "\n\n".join([*sections, f"### Store options of {page.place.program}", store_table])
+    return "\n\n".join([*sections, f"## Store options of {page.place.program}", store_table])
 
 
 def render_cli_reference() -> str:
