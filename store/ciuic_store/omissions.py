@@ -21,6 +21,7 @@ class Cause(enum.StrEnum):
     CREDENTIAL_NAME = "it has the name of a credential"
     LOGIN = "it has the name of a credential, and was written before the first step"
     DELAYED = "its newest files had yet to be uploaded"
+    CHANGED = "another program has changed it after the command had ended"
     SEARCH_LIMIT = "the search ends after 2,000,000 files"
     CROWDED = "the directory has too many files"
     UNREADABLE = "it cannot be read"
@@ -42,6 +43,7 @@ _EXPECTED = frozenset(
         Cause.HIDDEN,
         Cause.LOGIN,
         Cause.DELAYED,
+        Cause.CHANGED,
         Cause.CORE_DUMP,
         Cause.OLDER_SAVE,
         Cause.LARGE_SAVE,

@@ -60,9 +60,14 @@ def list_deferrable(part: CheckpointPart, reported: Iterable[str]) -> list[str]:
 
 def name_backlog(part: CheckpointPart, postponed: Iterable[str]) -> CheckpointPart:
     """Return a stored part that names the directories of the postponed paths, for a restore and for `download`."""
+    return name_omission(part, Cause.DELAYED, {part.get_path(name).rpartition("/")[0] for name in postponed})
+
+
+def name_omission(part: CheckpointPart, cause: Cause, paths: Iterable[str]) -> CheckpointPart:
+    """Return a stored part that names the paths whose newest version it lacks."""
     places = part.places or Places()
     omitted = Omissions(places.omitted)
-    omitted.add(Cause.DELAYED, *sorted({part.get_path(name).rpartition("/")[0] for name in postponed}))
+    omitted.add(cause, *sorted(paths))
     return replace(part, places=replace(places, omitted=omitted.list_all()))
 
 

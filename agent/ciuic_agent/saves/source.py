@@ -42,6 +42,7 @@ from ciuic_agent.saves.backlog import (
     follow_backlog,
     list_deferrable,
     name_backlog,
+    name_omission,
 )
 from ciuic_agent.saves.disk import Disk, find_state_dir
 from ciuic_agent.saves.patterns import MAX_NAMED_FILES, name_files
@@ -62,6 +63,7 @@ from ciuic_store.chunks import ChunkWriter
 from ciuic_store.file_tier import FileTier
 from ciuic_store.locations import Fetcher
 from ciuic_store.manifest import DamagedCheckpointError
+from ciuic_store.omissions import Cause
 from ciuic_store.parts import NO_CHECKPOINT, CheckpointPart, FileChangedError, LocalPart
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.repository.chunks import RESULT_MARK
@@ -567,12 +569,16 @@ class ScriptSource(CheckpointSource):
             stored = self._upload_oldest(writer, self.staging.view(update), UPDATE_BYTES, is_needed)
         finally:
             writer.mark = ""
+        # Outside the job's own directories, a sidecar may still write. Its files must not fail the job.
+        foreign = {name for name in writer.changed if update.files[name].is_found and update.is_final}
+        if foreign:
+            stored = name_omission(stored, Cause.CHANGED, map(update.get_path, foreign))
         self._repository.updates.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)
         self._has_outputs |= bool(stored.files)
         self._stored_files = _list_versions(stored)
         used = stored.list_chunks().keys()
         if update is attempt.final_update:
-            attempt.missing += map(update.get_path, writer.changed)
+            attempt.missing += (update.get_path(name) for name in writer.changed if name not in foreign)
         elif not update.is_final:
             self._repository.chunks.delete_chunks(self._update_chunks - used)
             self._update_chunks &= used

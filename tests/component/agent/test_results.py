@@ -3,11 +3,14 @@
 import shutil
 import string
 import sys
+import threading
+import time
 from pathlib import Path
 
 import pytest
 
 from ciuic.protocol.records import CheckpointId
+from ciuic_api.reasons import Reason
 from ciuic_store.omissions import Cause
 from ciuic_store.repository import CheckpointRepository
 from ciuic_store.versions import open_newest_version
@@ -74,6 +77,30 @@ with checkpoints.exports.writing(final):
     assert "data.bin" in reports[0].checkpoint_use.findings[0].cause
     warnings = [warning for report in reports for warning in report.warnings if HOST_DISK not in warning.message]
     assert not warnings, "a warning of the agent would fail the job"
+
+
+async def test_file_that_a_sidecar_keeps_changing_is_named_and_fails_nothing(job: Job, run) -> None:
+    await job.launch(FRAMEWORK, shared=False, nodes=1)
+    await job.execute(f"{STEP.format(1)}; {write('score', '1')}; save(1)")
+    beat = job.pods[0].directory / "run/beat"
+    has_ended = threading.Event()
+
+    def write_beats() -> None:
+        while not has_ended.is_set():
+            beat.with_name("new.lock").write_text(str(time.monotonic_ns()))
+            beat.with_name("new.lock").replace(beat)
+
+    sidecar = threading.Thread(target=write_beats)
+    sidecar.start()
+    try:
+        (report,) = await end(job, 0)
+    finally:
+        has_ended.set()
+        sidecar.join()
+    assert not report.list_agent_warnings(Reason.OUTPUTS_NOT_SAVED)
+    results = read_results(run)
+    named = [item.names for item in open_newest_version(run).omitted.list_all() if item.reason == Cause.CHANGED]
+    assert results["run/score"] == b"1" and (named == [(str(beat),)] or "run/beat" in results)
 
 
 async def test_a_real_optimizer_step_separates_a_download_from_the_results(job: Job, run) -> None:

@@ -56,7 +56,7 @@ class Story:
     async def start_loop(self, nodes: int, saves: tuple[int, ...] = (20,)) -> Pods:
         """Run the summing loop until it waits after step 25, and these saves are in the store."""
         self.set_limit(0)
-        command = [sys.executable, str(WORKLOADS / "summing_loop.py"), str(self.directory)]
+        command = [sys.executable, str(WORKLOADS / "summing_loop.py")]
         checkpoint = {"directory": "/output", "automaticSaves": {"mode": "Disabled"}}
         pods = self.start(nodes=nodes, command=command, checkpoint=checkpoint)
         for step in saves:

@@ -1,13 +1,12 @@
 """A loop without PyTorch whose state is the sum of its step numbers, so a lost or repeated step changes its result.
 
-Usage: `summing_loop.py CONTROL`. The loop runs up to the step in the file CONTROL/limit, and waits there until
+CONTROL is the TEST_DIRECTORY. The loop runs up to the step in the file CONTROL/limit, and waits there until
 CONTROL/end exists. Each rank saves at a few steps, at its end and on request, and loads the newest save that it finds.
 It appends its first step to CONTROL/starts-RANK and each step to CONTROL/steps-RANK, and writes its sum to
 CONTROL/result-RANK. If CONTROL/hang exists, the first attempt hangs.
 """
 
 import os
-import sys
 import time
 from functools import partial
 from pathlib import Path
@@ -63,4 +62,4 @@ def main(control: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(os.environ["TEST_DIRECTORY"]))
