@@ -32,7 +32,7 @@ class Run:
         checkpoint = {"path": f"s3://{self.s3.bucket}/runs", "s3": store, "keep": {"last": 2}}
         if loop == "plain":
             checkpoint |= {"directory": str(self.directory / "output"), "pattern": "step-*.pt"}
-        command = [sys.executable, str(WORKLOADS / "diverging.py"), loop, str(self.directory), str(steps)]
+        command = [sys.executable, str(WORKLOADS / "diverging.py"), loop, str(steps)]
         self.job.apply(nodes=1, command=command, checkpoint=checkpoint, watchdog=watchdog)
         await eventually("checkpoint 40", lambda: 40 in self.list_steps("manifests"), pause=0.5)
         (self.directory / "saved").touch()

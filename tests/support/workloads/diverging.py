@@ -15,8 +15,8 @@ from typing import Any
 import torch
 
 LOOP = sys.argv[1]
-BASE = Path(sys.argv[2])
-STEPS = int(sys.argv[3])
+BASE = Path(os.environ["TEST_DIRECTORY"])
+STEPS = int(sys.argv[2])
 BAD_INDEX = -1 if (BASE / "corrected").exists() else 50
 ROWS = [{"x": torch.ones(4), "labels": float("nan") if index == BAD_INDEX else 1.0} for index in range(10_000)]
 
