@@ -125,7 +125,7 @@ def test_results_of_an_earlier_release_arrive_if_their_listing_names_them_all(pi
     pipeline.edit_listing(lambda listing: listing.pop("withheld"))
     assert pipeline.fetch() == FILES
     pipeline.edit_listing(lambda listing: listing["omitted"][0].update(count=500))
-    with pytest.raises(PreparationError, match=r"final/model\.pkl and 499 more"):
+    with pytest.raises(PreparationError, match=r"final/model\.pkl \(500 in all\)"):
         pipeline.fetch()
 
 
