@@ -201,6 +201,7 @@ async def test_save_is_followed_to_another_directory_but_not_to_a_volume(job: Jo
     assert {path.name for path in volume.iterdir()} == {"last.pt", "best.pt"}
 
 
+@pytest.mark.suite("components")
 async def test_restart_waits_only_for_the_newest_two_of_fifty_epochs(job: Job) -> None:
     config = {"shared": True, "nodes": 1, "checkpoint_directory": ""}
     await job.launch(LOOP, **config)
@@ -250,6 +251,7 @@ async def test_job_without_checkpoints_says_that_its_ranks_may_restart_apart(job
     await job.pods[0].wait_for_log("the ranks may restart at different steps")
 
 
+@pytest.mark.suite("components")
 async def test_excluded_save_is_not_stored(job: Job) -> None:
     await job.launch(LOOP, shared=True, nodes=1, checkpoint_directory="", excluded_paths=("debug.pt",))
     await job.execute("step(); torch.save(net.state_dict(), root / 'debug.pt')")

@@ -74,13 +74,8 @@ for line in sys.stdin:
 """
 
 
-@pytest.mark.parametrize(
-    ("template", "opened"),
-    [
-        pytest.param("deepseek_r1_distill", "<think>\n", marks=pytest.mark.suite("slow")),
-        pytest.param("qwen3", "", marks=pytest.mark.suite("components")),
-    ],
-)
+@pytest.mark.suite("components")
+@pytest.mark.parametrize(("template", "opened"), [("deepseek_r1_distill", "<think>\n"), ("qwen3", "")])
 def test_chat_gives_the_answers_of_transformers_with_reasoning_and_several_lines(
     project: Path, template: str, opened: str
 ) -> None:

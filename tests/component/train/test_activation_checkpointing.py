@@ -100,6 +100,7 @@ def describe_uneven_job(context: ForkServerContext, directory: Path, config: dic
 
 
 @pytest.mark.parametrize("world_size", [1, 2])
+@pytest.mark.suite("components")
 def test_rank_with_all_weights_recomputes_what_the_largest_pass_needs(
     context: ForkServerContext, tmp_path: Path, world_size: int
 ) -> None:

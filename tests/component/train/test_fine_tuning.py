@@ -279,6 +279,7 @@ def test_damaged_weights_are_found_without_loading_them(tmp_path: Path, damage: 
         require_complete_files(LocalWeightFiles("model", tmp_path))
 
 
+@pytest.mark.suite("components")
 def test_dry_run_predicts_the_run(finished: tuple[Job, Attempt, StoreConfig], tmp_path: Path) -> None:
     running, attempt, _ = finished
     shutil.copytree(running.directory.parent / "model", tmp_path / "model")

@@ -84,6 +84,7 @@ def save_peft_adapter(model: Path, directory: Path, options: dict[str, Any]) -> 
     get_peft_model(AutoModelForCausalLM.from_pretrained(model), config).save_pretrained(str(directory))
 
 
+@pytest.mark.suite("components")
 def test_adapter_that_peft_wrote_is_continued(
     context: ForkServerContext, model: Path, data: Path, tmp_path: Path
 ) -> None:
@@ -106,6 +107,7 @@ def test_adapter_that_peft_wrote_is_continued(
     assert error < 1e-5 < 0.05 < change
 
 
+@pytest.mark.suite("components")
 def test_continued_adapter_keeps_its_quantization(
     context: ForkServerContext, model: Path, data: Path, tmp_path: Path
 ) -> None:
@@ -148,6 +150,7 @@ def resolve_quantization(model: Path, directory: Path, changes: dict[str, Any], 
         return str(error)
 
 
+@pytest.mark.suite("components")
 def test_job_or_stored_run_can_continue_a_quantized_adapter_without_quantization(
     context: ForkServerContext, model: Path, tmp_path: Path
 ) -> None:
