@@ -239,11 +239,14 @@ def _is_plain_pair(row: _Row, prompt_format: PromptFormat) -> bool:
 
 def _expand_turn(turn: Any) -> list[Any]:
     """Split the pairs of a question and its answer that ms-swift and XTuner write into messages."""
-    if isinstance(turn, dict) and turn.keys() == {"human", "assistant"}:
-        return _build_turn(turn["human"], turn["assistant"])
-    if isinstance(turn, dict) and turn.keys() - {"system"} == {"input", "output"} and turn["input"]:
-        system = [{"role": "system", "content": turn["system"]}] if turn.get("system") else []
-        return [*system, *_build_turn(turn["input"], turn["output"])]
+    if not isinstance(turn, dict) or not turn.keys().isdisjoint({"role", "content", "from", "value"}):
+        return [turn]
+    for question, answer in (("human", "assistant"), ("input", "output")):
+        if question in turn and answer in turn and (turn[question] or question == "human"):
+            system = [{"role": "system", "content": turn["system"]}] if turn.get("system") else []
+            asked, answered = _build_turn(turn[question], turn[answer])
+            others = {key: value for key, value in turn.items() if key not in ("system", question, answer)}
+            return [*system, asked, others | answered]  # Another key, such as `train`, describes the answer.
     return [turn]
 
 

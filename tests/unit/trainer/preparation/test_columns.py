@@ -68,6 +68,13 @@ def test_an_empty_question_is_refused(record: Json, place: str, prompt_format: P
         parse_example(record, prompt_format=prompt_format)
 
 
+@pytest.mark.parametrize("turn", [{"input": "q", "output": "a"}, {"human": "q", "assistant": "a"}])
+def test_other_keys_of_a_turn_describe_its_answer(turn: dict[str, str]) -> None:
+    turns = {"conversation": [turn | {"train": False}, turn | {"id": 7}]}
+    messages = {"messages": [ASK, REPLY | {"train": False}, ASK, REPLY | {"id": 7}]}
+    assert parse_example(turns) == parse_example(messages)
+
+
 def test_a_question_may_be_only_in_the_input() -> None:
     assert parse_example(ALPACA | {"instruction": "", "input": "q"}) == parse_example(ALPACA)
 
