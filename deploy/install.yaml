@@ -2711,7 +2711,7 @@ spec:
                       maxLength: 253
                     uid:
                       type: string
-                      description: Its UID.
+                      description: The UID of that job.
                       maxLength: 64
                     createdAt:
                       type: string

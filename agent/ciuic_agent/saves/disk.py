@@ -185,8 +185,9 @@ class Disk:
         self.output_directories: set[str] = set()
         """The roots that are a plain loop's output directory. See `watch/outputs.py`."""
         self.places: set[str] = set()
+        """The paths below which the job looks for the command's other files. See `watch/found_files.py`."""
         self.found = Listing()
-        """Where the command's other files are looked for, and the result. See `watch/found_files.py`."""
+        """The files that the job has found below `places`."""
         self.is_new = True
         """Whether this agent has yet to complete a restore."""
         self.saves: Collection[str] = ()

@@ -90,7 +90,7 @@ class AwaitedJob(Schema):
     name: Annotated[str, Truncated(253)]
     """The name of that job."""
     uid: Annotated[str, Truncated(64)]
-    """Its UID."""
+    """The UID of that job."""
     created_at: str
     """When it was created, in RFC 3339 format. A success before that time does not end the wait."""
     address: Annotated[str, Truncated(MAX_ADDRESS_CHARACTERS)]

@@ -318,7 +318,7 @@ class _Walk:
         self._is_stepless = is_stepless
         self.saves = written | models
         self._series = {(parent, mask_numbers(name)) for parent, name in map(posixpath.split, models)}
-        """Of a model in shards, the hook reports only one."""
+        """The name patterns that find all shards of a model, because the hook reports only one shard."""
         self._divided = found.common | self.saves | list_ancestors(self.saves)
         """The directories whose files and subdirectories are entries of their own."""
         self._entry_count = 0
