@@ -33,7 +33,8 @@ def find_name(project: Path, *arguments: str) -> str:
 
 
 def test_qlora_run_survives_a_kill_and_ctrl_c_and_then_answers(project: Path) -> None:
-    arguments = (*ARGUMENTS, "--qlora", "--epochs", "25")  # The run must outlast its first save and a restart.
+    # The default schedule counts seconds, so a run that outlasts it on a fast host would be very long on a busy one.
+    arguments = (*ARGUMENTS, "--qlora", "--epochs=10", "--set=checkpointEverySteps=8")
     name = find_name(project, *arguments)
     with start_command(project, name, *arguments) as run:
         job = run.wait_until(lambda job: job.last_checkpoint is not None)
