@@ -19,6 +19,7 @@ from ciuic_api.wire.agent_config import StoreConfig
 from ciuic_store.backends.base import (
     ObjectInfo,
     ObjectNotFoundError,
+    Store,
     StoreAuthenticationError,
     StoreRejectedError,
     call_with_retries,
@@ -84,6 +85,17 @@ def _list_roots(key: str) -> list[str]:
     """Return the directories above a key that are named like results. Each ends with a slash."""
     parts = key.split("/")[:-1]
     return ["/".join(parts[:end]) + "/" for end, part in enumerate(parts, 1) if part == RESULTS_DIRECTORY]
+
+
+def is_withheld(store: Store, key: str) -> bool:
+    """Return whether a key without an object is a withheld result, or a directory of such. Raises StoreError."""
+    for root in _list_roots(key.rstrip("/")):
+        with suppress(ObjectNotFoundError):
+            listing = _decode_listing(call_with_retries(partial(store.get, root + RESULTS_LISTING))[0])
+            name = key[len(root) :].rstrip("/")
+            if any(f"{other}/".startswith(f"{name}/") for other in listing.list_withheld(name)):
+                return True
+    return False
 
 
 def _name_files(names: Sequence[str], reason: str) -> Omission:

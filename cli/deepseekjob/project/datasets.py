@@ -494,12 +494,14 @@ def check_buckets(cluster: Cluster, location: RunLocation, job: Json) -> None:
     for dataset in _read_datasets(job["spec"]):
         if not dataset.source.startswith(S3_SCHEME) or location.secret_name is None:
             continue
+        from ciuic_store.result_inputs import is_withheld  # Importing boto3 is slow.
+
         bucket, _, key = dataset.source.removeprefix(S3_SCHEME).partition("/")
         source = replace(location, path=S3_SCHEME + bucket, run=key.strip("/") or "_")
         try:
             with open_run_store(cluster, source) as store:
                 prefix = f"{key.rstrip('/')}/".lstrip("/")
-                exists = store.list_directories(prefix) or list_bucket_objects(store, key)[0]
+                exists = store.list_directories(prefix) or list_bucket_objects(store, key)[0] or is_withheld(store, key)
         except ClientError as error:
             raise ClientError(f"--data {dataset.source} cannot be read with the keys of the store: {error}") from error
         if not exists:

@@ -177,6 +177,15 @@ def test_mistake_creates_no_job(data: Data, arguments: str, message: str) -> Non
     assert not data.list_writes()
 
 
+@pytest.mark.parametrize(
+    ("name", "exists"), [("final/model.pt", True), ("final", True), ("final/", True), ("fin", False), ("other", False)]
+)
+def test_result_without_a_plain_copy_can_be_named(data: Data, name: str, exists: bool) -> None:
+    write_files(data.bucket, {"first/results/.ciuic-results.json": '{"withheld": ["final/model.pt"]}'})
+    result = data.run(f"--detach --data s3://bucket/first/results/{name} python train.py")
+    assert result.exit_code == 0 if exists else "does not exist" in str(result.exception)
+
+
 def test_file_that_looks_like_a_credential_can_be_named(data: Data) -> None:
     write_files(data.root, {".deepseekignore": "!corpus/answers.key", "corpus/answers.key": "42"})
     data.fetch(data.start("--data corpus python train.py")["datasets"][0])
