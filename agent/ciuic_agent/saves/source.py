@@ -569,8 +569,9 @@ class ScriptSource(CheckpointSource):
             stored = self._upload_oldest(writer, self.staging.view(update), UPDATE_BYTES, is_needed)
         finally:
             writer.mark = ""
-        # Outside the job's own directories, a sidecar may still write. Its files must not fail the job.
-        foreign = {name for name in writer.changed if update.files[name].is_found and update.is_final}
+        # Outside the job's own directories, a sidecar may still write. Only a lost model fails the job.
+        found = (name for name in writer.changed if update.files[name].is_found and update.is_final)
+        foreign = {name for name in found if not self._found.is_in_model(update.get_path(name))}
         if foreign:
             stored = name_omission(stored, Cause.CHANGED, map(update.get_path, foreign))
         self._repository.updates.put_update(attempt.watcher.attempt, attempt.watcher.slot, stored)

@@ -79,24 +79,37 @@ with checkpoints.exports.writing(final):
     assert not warnings, "a warning of the agent would fail the job"
 
 
-async def test_file_that_a_sidecar_keeps_changing_is_named_and_fails_nothing(job: Job, run) -> None:
-    await job.launch(FRAMEWORK, shared=False, nodes=1)
-    await job.execute(f"{STEP.format(1)}; {write('score', '1')}; save(1)")
-    beat = job.pods[0].directory / "run/beat"
+async def end_while_a_sidecar_replaces(job: Job, path: Path):
     has_ended = threading.Event()
 
-    def write_beats() -> None:
+    def replace_again_and_again() -> None:
         while not has_ended.is_set():
-            beat.with_name("new.lock").write_text(str(time.monotonic_ns()))
-            beat.with_name("new.lock").replace(beat)
+            path.with_name("new.lock").write_text(str(time.monotonic_ns()))
+            path.with_name("new.lock").replace(path)
 
-    sidecar = threading.Thread(target=write_beats)
+    sidecar = threading.Thread(target=replace_again_and_again)
     sidecar.start()
     try:
         (report,) = await end(job, 0)
     finally:
         has_ended.set()
         sidecar.join()
+    return report
+
+
+async def test_job_does_not_succeed_without_a_model_that_a_sidecar_keeps_changing(job: Job, run) -> None:
+    await job.launch(FRAMEWORK, shared=False, nodes=1)
+    await job.execute(f"{STEP.format(1)}; save(1)")
+    await job.execute(f"with checkpoints.exports.writing(Path('run')): {write('model.safetensors', 'weights')}")
+    report = await end_while_a_sidecar_replaces(job, job.pods[0].directory / "run/model.safetensors")
+    assert report.list_agent_warnings(Reason.OUTPUTS_NOT_SAVED) or "run/model.safetensors" in read_results(run)
+
+
+async def test_file_that_a_sidecar_keeps_changing_is_named_and_fails_nothing(job: Job, run) -> None:
+    await job.launch(FRAMEWORK, shared=False, nodes=1)
+    await job.execute(f"{STEP.format(1)}; {write('score', '1')}; save(1)")
+    beat = job.pods[0].directory / "run/beat"
+    report = await end_while_a_sidecar_replaces(job, beat)
     assert not report.list_agent_warnings(Reason.OUTPUTS_NOT_SAVED)
     results = read_results(run)
     named = [item.names for item in open_newest_version(run).omitted.list_all() if item.reason == Cause.CHANGED]

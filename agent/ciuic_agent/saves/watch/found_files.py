@@ -101,6 +101,7 @@ class FoundFiles:
             self._had_files = False
             self._inputs: Container[str] = ()
             self._early: Container[str] = ()
+            self._saved: Container[str] = ()
         for path, file in plan.files.items() if plan else ():
             if file.entry.is_found and file.is_own:
                 self._verdicts.setdefault(path, _Verdict(file.entry.version, file.entry.is_early))
@@ -214,6 +215,7 @@ class FoundFiles:
             {path: mode for path, mode in directories.items() if find_container(path, incomplete) is None},
         )
         self._had_files |= bool(files)
+        self._saved = walk.saved
         self._early = early = {path for entry in entries.values() for path in (*entry.early, *entry.pending)}
         outside = {path: entry for path, entry in entries.items() if disk.find_root(path) is None}
         self._inputs = early_files.list_inputs(outside, self.common, walk.saves)
@@ -261,6 +263,9 @@ class FoundFiles:
             return verdict.is_early  # A hard link gives a file a new change time.
         # A file from the clock tick of the first step counts, because it may be a marker.
         return is_early(file.changed_ns, periods) or any(file.changed_ns == item.stepped_ns for item in periods)
+
+    def is_in_model(self, path: str) -> bool:
+        return path in self._saved
 
     def is_known(self, path: str) -> bool:
         return path in self._verdicts
