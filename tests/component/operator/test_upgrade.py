@@ -92,6 +92,10 @@ class Release:
     def stores_results_of_each_attempt(self) -> bool:
         return any("RESULT_MARK" in path.read_text() for path in (self.directory / "store").rglob("*.py"))
 
+    @property
+    def reads_found_files(self) -> bool:
+        return "is_found" in (self.directory / "store/ciuic_store/parts.py").read_text()
+
     def apply_crds(self, api: ApiServer) -> None:
         crds = subprocess.check_output([sys.executable, "-c", PRINT_CRDS], env=self.environment, cwd=self.directory)
         api.kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", stdin=json.loads(crds))
@@ -156,12 +160,17 @@ class RunningJob:
         await eventually("it makes steps", lambda: self.job.status()["progress"].get("step", 0) > step, pause=0.2)
         return self.job.status()
 
-    async def resume_with_agent(self, release: Release) -> None:
-        """Suspend and resume the job, so that another agent restores what the current one has stored."""
+    async def replace_agent(self, release: Release) -> dict[str, Any]:
+        """Suspend and resume the job, and return its status in between."""
         self.set_run_policy(suspend=True)
         before = await self.job.wait_for_status("it is suspended", state="Suspended")
         self.use_agent(release)
         self.set_run_policy(suspend=False)
+        return before
+
+    async def resume_with_agent(self, release: Release) -> None:
+        """Let another agent restore what the current one has stored."""
+        before = await self.replace_agent(release)
         after = await self.wait_for_training(before["attempt"] + 1)
         assert after["checkpoints"]["restored"]["step"] == before["checkpoints"]["lastCommitted"]["step"] > 0
 
@@ -213,20 +222,24 @@ async def test_upgrade_and_rollback_restart_no_healthy_job_and_recover_killed_ra
     healthy = add_job("healthy")
     faulty = add_job("faulty")
     saving = add_job("saving")
+    reporting = add_job("reporting")
 
     with operator_process(grant(own_api), tmp_path / "operator") as operator:
         await operator.start(**old.environment)
-        for each in (healthy, faulty, saving):
+        for each in (healthy, faulty, saving, reporting):
             each.use_agent(old)
         for each in (healthy, faulty):
             each.job.apply(command=[sys.executable, str(script), str(each.log)], watchdog={"restarts": {"max": 20}})
-        saving.job.apply(
-            nodes=1,
-            command=[sys.executable, str(reporting_script), str(saving.log), str(WORKLOADS / "saving_counter.py")],
-            checkpoint={"directory": str(tmp_path / "output"), **describe_store(s3)},
-        )
-        saving.pods.has_own_directories = True
-        for each in (healthy, faulty, saving):
+        counter = str(WORKLOADS / "saving_counter.py")
+        arguments = {saving: [counter, os.devnull], reporting: [str(reporting_script), str(reporting.log), counter]}
+        for each in (saving, reporting):
+            each.job.apply(
+                nodes=1,
+                command=[sys.executable, *arguments[each]],
+                checkpoint={"directory": str(tmp_path / f"{each.log.parent.name}-output"), **describe_store(s3)},
+            )
+            each.pods.has_own_directories = True
+        for each in (healthy, faulty, saving, reporting):
             await each.wait_for_training(1)
         pod_uids = healthy.job.uids()
 
@@ -246,7 +259,8 @@ async def test_upgrade_and_rollback_restart_no_healthy_job_and_recover_killed_ra
         await eventually("the field is known", lambda: "UnknownField" not in healthy.list_warnings(), pause=0.2)
         faulty.pods.lose(next(iter(faulty.pods.agents)))  # The new operator builds a pod for the old agent.
         await faulty.wait_for_training(attempt + 1)
-        await saving.resume_with_agent(new)
+        for each in (saving, reporting):
+            await each.resume_with_agent(new)
 
         # A rollback also begins with the CRDs.
         old.apply_crds(own_api)
@@ -254,17 +268,25 @@ async def test_upgrade_and_rollback_restart_no_healthy_job_and_recover_killed_ra
         await faulty.wait_for_training(faulty.kill_rank())
 
         await operator.stop()
-        attempts = {each: each.kill_rank() for each in (faulty, saving)}
+        attempts = {each: each.kill_rank() for each in (faulty, saving, reporting)}
         await operator.start(**old.environment)
         for each, attempt in attempts.items():
             await each.wait_for_training(attempt)
         await saving.resume_with_agent(old)
 
-        saving.log.with_name("finish").touch()
-        status = await saving.job.wait_for_status("it completes", state="Complete")
-        if old.stores_results_of_each_attempt:
-            results = {path.name: path.read_text() for path in s3.find_files("results/**/report-*.txt")}
-            assert results == {f"report-{number}.txt": str(number) for number in range(1, status["attempt"] + 1)}
+        # A release that cannot restore the files beside the checkpoints waits, and an upgrade then finds all of them.
+        await reporting.replace_agent(old)
+        if not old.reads_found_files:
+            await eventually("it is refused", lambda: "by a newer version" in reporting.job.status()["message"])
+            new.apply_crds(own_api)
+            await operator.stop()
+            await operator.start(**new.environment)
+            await reporting.replace_agent(new)
+        reporting.log.with_name("finish").touch()
+        status = await reporting.job.wait_for_status("it completes", state="Complete")
+        results = {path.name: path.read_text() for path in s3.find_files("results/**/report-*.txt")}
+        trained = {2, 3, status["attempt"]} | ({1} if old.stores_results_of_each_attempt else set())
+        assert results == {f"report-{number}.txt": str(number) for number in trained}
 
         status = await healthy.wait_for_training(1)
         assert status["restarts"]["total"] == 0 and healthy.job.uids() == pod_uids
