@@ -31,13 +31,13 @@ step = torch.load(resume) if resume and not (is_warm and "FAULT" == "forget") el
 if step:
     progress.restored(step)
 print("worker", os.environ["CIUIC_ATTEMPT"], os.getpid(), imported_by, step)
-is_finished = torch.zeros(1)
+is_finished, save_step = torch.zeros(1), step + 25  # A kill during a later save would leave its step unknown.
 while not is_finished:
     step += 1
     is_finished += pathlib.Path("ROOT/finish").exists()
     dist.all_reduce(is_finished)
     progress.step(step)
-    if step % 20 == 5 and dist.get_rank() == 0:
+    if step == save_step and dist.get_rank() == 0:
         torch.save(step, f"ROOT/out/step-{step}.pt")
     time.sleep(0.1)
 """
@@ -58,7 +58,7 @@ def start(launch: Launch, tmp_path: Path, fault: str = "", launcher: str = "torc
 async def wait_for_save(launch: Launch, attempt: int) -> None:
     def has_saved() -> bool:
         saved = launch.job.status().get("checkpoints", {}).get("lastCheckpoint", {})
-        return bool(saved.get("attempt") == attempt and saved["step"] > 20)
+        return saved.get("attempt") == attempt
 
     await eventually("a checkpoint", has_saved, pause=0.2)
 
