@@ -38,7 +38,9 @@ def test_results_are_stored_without_the_download_and_published_without_the_token
     env = [{"name": "HF_TOKEN", "value": TOKEN}]
     job = apply(jobs.script("results", PROGRAM, nodes=1, checkpoint=jobs.checkpoint(run_name), env=env))
     status = job.wait_state("Complete")
-    assert [warning["reason"] for warning in list_own_warnings(status)] == ["ResultsNotPublished"]
+    warnings = list_own_warnings(status)
+    assert [warning["reason"] for warning in warnings] == ["CheckpointAtRisk", "ResultsNotPublished"]
+    assert "would lack /tmp/data.bin" in json.dumps(warnings[0])
 
     deepseek("download", "-n", namespace, "results", str(tmp_path / "got"))
     keys = s3.keys(run_name)
