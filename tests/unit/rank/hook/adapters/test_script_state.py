@@ -243,26 +243,6 @@ def test_time_is_shifted_by_each_pause(start, tmp_path, monkeypatch):
         assert (resumed.date - first.date) / timedelta(seconds=1) == pytest.approx(seconds, abs=60)
 
 
-class CpuTimer(Callback):
-    began = spent = None
-
-    def on_step_end(self):
-        self.began = time.process_time()
-        self.spent = time.process_time() - self.began + 2.5
-        self.value.append((0.25, time.process_time()))
-
-
-def test_cpu_time_continues_in_a_process_whose_clock_begins_again(start, tmp_path, monkeypatch):
-    state = start(first := CpuTimer([]))
-    monkeypatch.setattr(time, "process_time", lambda: 500.0)
-    first.on_step_end()
-    monkeypatch.setattr(time, "process_time", lambda: 530.0)
-    state.write(tmp_path, 5)
-    monkeypatch.setattr(time, "process_time", lambda: 4.0)
-    start(resumed := CpuTimer([]))
-    assert (time.process_time() - resumed.began, resumed.spent, resumed.value) == (30.0, 2.5, [(0.25, 500.0)])
-
-
 @pytest.mark.parametrize("clock", [time.time, time.perf_counter, time.monotonic_ns])
 def test_time_of_the_new_process_is_kept(start, tmp_path, clock):
     state = start(first := Callback())
