@@ -207,7 +207,7 @@ class Reporter:
         if self._poll_state() is AgentState.QUIESCED and verified is not None:
             return verified
         # An empty list while verification is still running would make the checkpoints look lost.
-        return self._checkpoints.source.list_local()
+        return self._checkpoints.source.list_reported()
 
     def _detect_transport(self, states: tuple[RankState, ...]) -> TransportUse | None:
         config = self._pod.config

@@ -133,6 +133,10 @@ class CheckpointSource(ABC):
         """Return the checkpoints of which this pod has its own part, newest first, without verifying them."""
         return list_snapshots(self._get_tiers())
 
+    def list_reported(self) -> tuple[CheckpointId, ...]:
+        """Return the local checkpoints that the operator may hear of."""
+        return self.list_local()
+
     def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
         """Return the automatic saves of which this pod has its own part or a replica."""
         return ()

@@ -161,6 +161,15 @@ class ScriptSource(CheckpointSource):
     def list_local(self) -> tuple[CheckpointId, ...]:
         return tuple(sorted({*self.staging.parts, *self._shared, *super().list_local()}, reverse=True))
 
+    def list_reported(self) -> tuple[CheckpointId, ...]:
+        """Leave out a first save until `describe_use` has it. Without that, a local run would not restart from it."""
+        local = self.list_local()
+        if (attempt := self.attempt) is None or attempt.use.newest is not None:
+            return local
+        return tuple(
+            item for item in local if item.attempt != attempt.watcher.attempt or item not in self.staging.parts
+        )
+
     def list_automatic_saves(self) -> tuple[CheckpointId, ...]:
         return tuple(sorted({*super().list_local(), *list_snapshots(self._get_replica_tiers())}, reverse=True))
 

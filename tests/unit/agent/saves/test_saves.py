@@ -559,6 +559,15 @@ def test_first_save_tells_if_the_path_to_resume_from_is_unknown(
     assert newest is not None and newest.has_resume_args != warns
 
 
+def test_first_save_is_reported_together_with_its_description(tmp_path: Path) -> None:
+    job = SavingJob(tmp_path)
+    saves = job.pods[0].saves
+    save_state(job, 10)
+    assert saves.describe_use().newest is None and saves.list_reported() == ()
+    list_findings(job)  # The end of a scan describes the save.
+    assert saves.describe_use().newest is not None and saves.list_reported() == (CheckpointId(10, 1),)
+
+
 # --- Declared saves ---
 
 
