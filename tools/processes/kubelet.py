@@ -97,7 +97,7 @@ class Pods:
             config = msgspec.structs.replace(config, store=store)
         environment = self.environment | {"CIUIC_TOKEN_PATH": str(self._directory / f"{name}.token")}
         # In an argument, this would make the agent store the other pods and the store as the command's files.
-        environment["TEST_DIRECTORY"] = str(self._directory)
+        environment.setdefault("TEST_DIRECTORY", str(self._directory))
         if any(variable["name"] == STORE_KEYS_ENV for variable in pod["spec"]["containers"][0]["env"]):
             environment[STORE_KEYS_ENV] = str(self._mount_store_keys(name))
         if self.has_own_addresses:
