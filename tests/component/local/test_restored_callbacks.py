@@ -10,7 +10,7 @@ import pytest
 
 from ciuic.ipc.save_requests import MIN_INTERVAL_ENV
 from tests.support import WORKLOADS, environments
-from tests.support.local_runs import TIMEOUT_SECONDS, call
+from tests.support.local_runs import TIMEOUT_SECONDS, call, start_run
 
 torch = pytest.importorskip("torch")
 
@@ -23,9 +23,12 @@ def build_command(case: str, ranks: int) -> list[str]:
 
 def run_job(directory: Path, case: str, *kills: object, ranks: int = 1) -> str:
     env = {MIN_INTERVAL_ENV: "0" if case.endswith("automatic") else "3600"}
-    job = call(directory, "run", "--name", "job", "--", *build_command(case, ranks), *map(str, kills), env=env)
-    assert job.returncode == 0 and "the startup hook ignored" not in job.stdout, job.stdout
-    return job.stdout
+    with start_run(directory, "--", *build_command(case, ranks), *map(str, kills), env=env) as run:
+        # Each start imports the framework again, which takes over a minute on a busy host.
+        for killed in range(1, len(kills) + 1):
+            run.wait_until(lambda job, killed=killed: job.attempt > killed or run.process.poll() is not None)
+        assert run.wait() == 0 and "the startup hook ignored" not in run.output, run.output
+    return run.output
 
 
 def run_bare(directory: Path, case: str, *, ranks: int = 1) -> list[list]:
