@@ -134,7 +134,7 @@ class CheckpointSource(ABC):
         return list_snapshots(self._get_tiers())
 
     def list_reported(self) -> tuple[CheckpointId, ...]:
-        """Return the local checkpoints that the operator may hear of."""
+        """Return the local checkpoints that the agent reports to the operator."""
         return self.list_local()
 
     def list_automatic_saves(self) -> tuple[CheckpointId, ...]:

@@ -162,7 +162,10 @@ class ScriptSource(CheckpointSource):
         return tuple(sorted({*self.staging.parts, *self._shared, *super().list_local()}, reverse=True))
 
     def list_reported(self) -> tuple[CheckpointId, ...]:
-        """Leave out a first save until `describe_use` has it. Without that, a local run would not restart from it."""
+        """Return the local checkpoints, except for a first save that `describe_use` does not have yet.
+
+        A local run restarts only from a save that is described there, so its status must not show the save earlier.
+        """
         local = self.list_local()
         if (attempt := self.attempt) is None or attempt.use.newest is not None:
             return local
